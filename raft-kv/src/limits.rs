@@ -323,7 +323,7 @@ const _: () = {
     assert!(MAX_REQUEST_BYTES + WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES / 8);
     assert!(MAX_WAITING_REQUESTS * WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES);
     assert!(SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES);
-    // A response that waits for those of stalled clients gets its turn in time.
+    // A response that waits behind responses to stalled clients gets its turn in time.
     assert!(RESPONSE_STALL_TIMEOUT.as_millis() < DEFAULT_REQUEST_TIMEOUT.as_millis());
     // A received snapshot and the copy for a backup can be open besides the database in use.
     assert!(3 * MAX_DATABASE_FILES as usize + MAX_PROBE_CONNECTIONS <= RESERVED_FILES);

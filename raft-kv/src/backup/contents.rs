@@ -139,13 +139,13 @@ fn read_entries<R: Read>(
         found.manifest |= name.starts_with("MANIFEST-");
 
         let mut counted = CountedReader { inner: &mut entry, read: 0, failed: None };
-        let taken = take(name, len, &mut counted);
+        let result = take(name, len, &mut counted);
         // Report read errors of the backup first, because an error from `take` may merely be their
         // consequence.
         if let Some(error) = counted.failed {
             return Err(error.into());
         }
-        taken.map_err(BackupReadError::Take)?;
+        result.map_err(BackupReadError::Take)?;
         if counted.read != len {
             return Err(BackupReadError::Content(format!("{path:?} in it is truncated")));
         }

@@ -262,8 +262,8 @@ impl Download {
         let range = Some((self.at..self.at + PART_BYTES).into());
         let options = GetOptions { range, if_match: self.e_tag.take(), ..GetOptions::default() };
         let request = self.object.spawn(|store, path| async move {
-            let found = store.get_opts(&path, options).await?;
-            Ok((found.meta.clone(), found.bytes().await?))
+            let response = store.get_opts(&path, options).await?;
+            Ok((response.meta.clone(), response.bytes().await?))
         });
 
         let (meta, part) = self.object.wait("reading", request)?;

@@ -217,7 +217,7 @@ impl Replayed {
         with_secrets: bool,
         undo: bool,
     ) -> Result<Vec<LaterRevocation>, BackupError> {
-        let found = match &later.records {
+        let revocations = match &later.records {
             Some(records) => {
                 self.state.view(|view| later_revocations(view, records, with_secrets))?
             }
@@ -226,7 +226,7 @@ impl Replayed {
 
         let mut kept = Vec::new();
         let mut lost = Vec::new();
-        for revocation in found {
+        for revocation in revocations {
             match !undo && self.replay.keep(&revocation)? {
                 true => kept.push(revocation),
                 false => lost.push(revocation),

@@ -421,7 +421,7 @@ pub(super) struct Rebuilt {
     records_time: Option<SystemTime>,
     /// The later revocations, which are kept or undone as the plan says.
     revocations: Vec<LaterRevocation>,
-    /// The highest revision and term that the backups know of, also after that point.
+    /// The highest revision and term that the backups know of, even after that point.
     end: (Revision, Term),
 }
 

@@ -83,8 +83,8 @@ impl StateCopies {
 
         // The task owns the directory and the share, so that a cancelled caller frees neither
         // while files are being written.
-        let made = tokio::task::spawn_blocking(move || make(dir, &state, cluster, member)).await;
-        let mut copy = made
+        let created = tokio::task::spawn_blocking(move || make(dir, &state, cluster, member)).await;
+        let mut copy = created
             .expect("making a checkpoint does not panic")
             .map_err(|failed| Error::Stopped(failed.to_string()))?;
 
@@ -152,7 +152,7 @@ fn make(
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let bytes = size + TAR_END;
     let count = files.len() as u64;
-    let made = from_millis(now_millis());
+    let made_at = from_millis(now_millis());
 
     let info = BackupInfo {
         cluster,
@@ -160,7 +160,7 @@ fn make(
         revision,
         index,
         term,
-        made,
+        made: made_at,
         version,
         bytes,
         files: count,

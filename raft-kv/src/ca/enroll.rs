@@ -166,25 +166,25 @@ impl Ca {
     /// readmitted it. Until both are checked, the request only reads this member's local state.
     async fn readmit_worker(&self, request: &ReadmitRequest) -> Result<CaResponse, Error> {
         let record = self.verify_proof(request)?;
-        let shown = pki::key_digest_of(&request.old)?;
-        if record.role != Role::Worker || !record.uses_key(&shown) {
+        let key_digest = pki::key_digest_of(&request.old)?;
+        if record.role != Role::Worker || !record.uses_key(&key_digest) {
             return reject_certificate("this node needs a token to return");
         }
 
         let is_trusted = self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
         let requested = KeyDigest::of(&pki::request_public_key(&request.request)?);
-        let is_repeated = is_trusted && record.is_repeated_request(&shown, &requested);
+        let is_repeated = is_trusted && record.is_repeated_request(&key_digest, &requested);
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
             // A worker also sends this request after a temporary rejection, because it is not told
             // why it was rejected.
-            if is_trusted && record.key == shown {
+            if is_trusted && record.key == key_digest {
                 let why = "this worker needs no readmission; its certificate is trusted";
                 return Err(Error::NotDone(NotDone::Unreachable(why.into())));
             }
             return Err(Rejection::WorkerExcluded.into());
         }
 
-        let wanted = CertificateSpec::next_of(&record, shown);
+        let wanted = CertificateSpec::next_of(&record, key_digest);
         let issued = self.issue_request(&wanted, &request.request).await?;
         Ok(issued.into())
     }

@@ -139,8 +139,8 @@ impl Signer {
             ("role", quoted(subject.role.as_str())),
         ]);
 
-        let answer = self.ask(subject.node, document.into_bytes()).await?;
-        let [leaf] = <[Bytes; 1]>::try_from(answer_certificates(&answer)?)
+        let response = self.ask(subject.node, document.into_bytes()).await?;
+        let [leaf] = <[Bytes; 1]>::try_from(answer_certificates(&response)?)
             .map_err(|_| refused("it returned several certificates instead of one"))?;
 
         let now = SystemTime::now();
@@ -172,8 +172,8 @@ impl Signer {
             ("not_after", to_seconds(until).to_string()),
         ]);
 
-        let answer = self.ask(NodeId(0), document.into_bytes()).await?;
-        Ok(answer_certificates(&answer)?.concat().into())
+        let response = self.ask(NodeId(0), document.into_bytes()).await?;
+        Ok(answer_certificates(&response)?.concat().into())
     }
 
     /// Runs the command and returns its standard output.
@@ -182,23 +182,23 @@ impl Signer {
         let command = self.command.clone();
         let deadline = self.deadline;
 
-        let (answer, mut answered) = oneshot::channel();
+        let (response, mut answered) = oneshot::channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         let guard = CancelOnDrop(cancelled.clone());
 
         let run = move || {
-            let done = run(&command, document, deadline, &cancelled);
+            let result = run(&command, document, deadline, &cancelled);
             drop(turn);
-            let _ = answer.send(done);
+            let _ = response.send(result);
         };
         #[expect(clippy::disallowed_methods, reason = "this function waits for the result")]
         let started = thread::Builder::new().name("signer".into()).spawn(run);
         started.map_err(|error| refused(format!("it can't be started: {error}")))?;
 
-        let done =
+        let result =
             (&mut answered).await.map_err(|_| refused("its thread has exited unexpectedly"))?;
         drop(guard);
-        done
+        result
     }
 }
 
@@ -231,8 +231,8 @@ fn openssl_name(name: &str) -> String {
     format!("{kind}:{name}")
 }
 
-fn answer_certificates(answer: &[u8]) -> Result<Vec<Bytes>, Rejection> {
-    let text = std::str::from_utf8(answer).map_err(|_| refused("its output is not text"))?;
+fn answer_certificates(response: &[u8]) -> Result<Vec<Bytes>, Rejection> {
+    let text = std::str::from_utf8(response).map_err(|_| refused("its output is not text"))?;
     let blocks = pem::parse_many(text).map_err(|_| refused("its output is not PEM"))?;
     if blocks.is_empty() || blocks.iter().any(|block| block.tag() != "CERTIFICATE") {
         return Err(refused("its output does not contain a PEM certificate"));
@@ -306,10 +306,10 @@ fn run(
     let too_large = Arc::new(AtomicBool::new(false));
     let overflow = too_large.clone();
     let reader = thread::spawn(move || {
-        let mut answer = Vec::new();
-        let read = stdout.take(MAX_SIGNER_OUTPUT_BYTES as u64 + 1).read_to_end(&mut answer);
-        overflow.store(answer.len() > MAX_SIGNER_OUTPUT_BYTES, Ordering::Relaxed);
-        read.map(|_| answer)
+        let mut response = Vec::new();
+        let read = stdout.take(MAX_SIGNER_OUTPUT_BYTES as u64 + 1).read_to_end(&mut response);
+        overflow.store(response.len() > MAX_SIGNER_OUTPUT_BYTES, Ordering::Relaxed);
+        read.map(|_| response)
     });
     let logger = thread::spawn(move || log(stderr));
 
@@ -335,7 +335,7 @@ fn run(
     let status =
         running.end().map_err(|error| refused(format!("it can't be waited for: {error}")))?;
     // The process group has been killed, so all pipes are closed and the threads will finish.
-    let answer = reader.join().expect("the thread does not panic");
+    let response = reader.join().expect("the thread does not panic");
     let _ = writer.join();
     let _ = logger.join();
 
@@ -351,7 +351,7 @@ fn run(
             "it failed ({status}); see its messages in this member's log"
         )));
     }
-    answer.map_err(|error| refused(format!("its output can't be read: {error}")))
+    response.map_err(|error| refused(format!("its output can't be read: {error}")))
 }
 
 /// Logs the beginning of the command's standard error, and discards the rest so that the command

@@ -202,8 +202,8 @@ impl MemberRenewer {
 
         let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
         let new = token.request(&old, &key).await?;
-        let known = member.read(raft_kv_store::read::trusted).unwrap_or_default();
-        let replaced_roots = replaced_roots(&known, &new);
+        let trusted = member.read(raft_kv_store::read::trusted).unwrap_or_default();
+        let replaced_roots = replaced_roots(&trusted, &new);
         self.apply_credentials(Credentials { replaced_roots, ..new })?;
         tracing::info!("this member was readmitted with a new certificate");
 
@@ -471,12 +471,12 @@ impl MemberRenewer {
     /// certificate.
     async fn confirm_new_keys(&self) -> Result<(), Error> {
         let trust = &self.ca.member.trust;
-        let mut seen = trust.take_new_keys();
-        seen.insert((self.ca.member.me, pki::key_digest_of(&trust.credentials().chain[0])?));
+        let mut new_keys = trust.take_new_keys();
+        new_keys.insert((self.ca.member.me, pki::key_digest_of(&trust.credentials().chain[0])?));
 
         let confirmed = self.ca.member.read(|view| {
             let mut confirmed = Vec::new();
-            for (id, key) in seen {
+            for (id, key) in new_keys {
                 let record = raft_kv_store::read::node(view, id)?;
                 if record.is_some_and(|record| record.is_confirmed_by(&key)) {
                     confirmed.push((id, key));
@@ -499,16 +499,19 @@ impl MemberRenewer {
     /// node.
     async fn report_verified(&self, trusted: &TrustState) -> Result<(), Error> {
         self.endpoint.record_certificate();
-        let mut seen = self.ca.member.trust.take_seen_certificates();
-        seen.extend(self.own_certificate_if_alone()?);
+        let mut seen_certificates = self.ca.member.trust.take_seen_certificates();
+        seen_certificates.extend(self.own_certificate_if_alone()?);
 
         let is_trusted =
             |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
         let verified = self.ca.member.read(|view| {
             let mut verified = Vec::new();
-            for seen in seen.iter().filter(|seen| is_trusted(&seen.root)) {
-                let record = raft_kv_store::read::node(view, seen.node)?;
-                verified.extend(record.filter(|record| verifies(seen, record)));
+            for seen_certificates in seen_certificates
+                .iter()
+                .filter(|seen_certificates| is_trusted(&seen_certificates.root))
+            {
+                let record = raft_kv_store::read::node(view, seen_certificates.node)?;
+                verified.extend(record.filter(|record| verifies(seen_certificates, record)));
             }
             Ok(verified)
         })?;

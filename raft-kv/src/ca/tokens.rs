@@ -181,20 +181,20 @@ impl Ca {
         proof: &[u8],
     ) -> Result<Response, Error> {
         let find = || self.find_token(|secret| secret.verify(TokenClaim::Node, session, proof));
-        let mut found = find()?;
-        if found.is_none() {
+        let mut token = find()?;
+        if token.is_none() {
             self.join_limiter.admit(from, Instant::now())?;
             // The token may be newer than this member's state. The node's own timeout is only
             // slightly longer than this timeout.
             self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-            found = find()?;
+            token = find()?;
         }
 
         let failed = |why, error| {
             self.join_limiter.failed(from, why, Instant::now());
             Err(error)
         };
-        let Some((_, record)) = found else { return failed(JoinFailure::Unknown, unknown()) };
+        let Some((_, record)) = token else { return failed(JoinFailure::Unknown, unknown()) };
         if let Some((failure, why)) = unusable(&record, SystemTime::now()) {
             return failed(failure, invalid_token(why));
         }
@@ -375,6 +375,7 @@ mod tests {
         };
         // The clock of the last ones was ahead, by a day and by a year.
         let (day, year) = (86_400, 365 * 86_400);
+
         for (expires, uses, created, expect) in [
             (None, None, 0, None),
             (Some(11), Some(1), 0, None),
@@ -386,8 +387,8 @@ mod tests {
             (None, None, year, None),
         ] {
             let record = record(expires.map(from_seconds), uses, created);
-            let found = unusable(&record, from_seconds(10)).map(|(failure, _)| failure);
-            assert_eq!(found, expect, "{expires:?} {uses:?} {created}");
+            let failure = unusable(&record, from_seconds(10)).map(|(failure, _)| failure);
+            assert_eq!(failure, expect, "{expires:?} {uses:?} {created}");
         }
     }
 

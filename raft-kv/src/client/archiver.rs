@@ -347,8 +347,8 @@ impl Client {
         let mut content = self.backup_stream(key).await?;
 
         // Use the same clock as for changes, rounded up to a time at which the whole state existed.
-        let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
-        content.info.made = from_seconds(made / 1000 + 1);
+        let made_at = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
+        content.info.made = from_seconds(made_at / 1000 + 1);
 
         let entry = ArchiveFile::new_in(dir, &content.info);
         let (part, backup) =

@@ -237,7 +237,7 @@ impl LocalMember {
         }
     }
 
-    /// The objects, tasks and workers that this member has counted last, if it leads.
+    /// Returns this member's latest count of objects, tasks and workers, if it is the leader.
     #[doc(hidden)] // for the metrics of raft-kv-server
     pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
         self.here.service().ok()?.member.fleet_counts.lock().clone()

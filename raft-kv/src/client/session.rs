@@ -82,7 +82,7 @@ impl Client {
     /// The same as for [`grant_lease_with`](Self::grant_lease_with). If it is cancelled, a lease
     /// may remain until it expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let (_, lease, ttl) = self.grant_lease_with(0, ttl).await?;
 
         let (sender, alive) = watch::channel(());
@@ -90,7 +90,7 @@ impl Client {
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         tokio::spawn(log_panic("session", async move {
             tokio::select! {
-                () = renew(&client, lease, ttl, asked) => {}
+                () = renew(&client, lease, ttl, sent_at) => {}
                 () = sender.closed() => {}
             }
 
@@ -116,10 +116,10 @@ impl Client {
 async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
     loop {
         sleep_until(renewed + ttl / 3).await;
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let renewal = async { client.with_current_caller()?.keep_lease_alive(lease).await };
         match timeout_at(renewed + ttl, renewal).await {
-            Ok(Ok(_)) => renewed = asked,
+            Ok(Ok(_)) => renewed = sent_at,
             Ok(Err(Error::Rejected(Rejection::LeaseNotFound { .. }))) => return,
             Ok(Err(_)) if Instant::now() + RETRY_PAUSE < renewed + ttl => sleep(RETRY_PAUSE).await,
             Ok(Err(_)) | Err(_) => return,

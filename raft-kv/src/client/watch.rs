@@ -280,10 +280,10 @@ fn remove_delivered(
     duplicates: &mut usize,
 ) -> Option<WatchBatch> {
     let mut fresh = |change: &mut RevisionEvents| {
-        let known =
+        let duplicate_count =
             if change.revision == revision { (*duplicates).min(change.events.len()) } else { 0 };
-        change.events.drain(..known);
-        *duplicates -= known;
+        change.events.drain(..duplicate_count);
+        *duplicates -= duplicate_count;
         !change.events.is_empty()
     };
 
@@ -355,12 +355,14 @@ mod tests {
         assert_eq!(outage.attempt(start + PAUSE), start + TIMEOUT);
         outage.accepted = Some(start + PAUSE);
         let later = start + 2 * TIMEOUT;
-        assert_eq!((outage.attempt(later), outage.tries), (later + TIMEOUT, 1));
+        assert_eq!(outage.attempt(later), later + TIMEOUT);
+        assert_eq!(outage.tries, 1);
     }
 
     #[test]
     fn resumed_watch_delivers_no_event_twice() {
         use WatchBatch::{Changes, Part, Progress};
+
         check(0, vec![Part(change(5, "ab"))], &[Part(change(5, "ab"))]);
         check(
             3,
@@ -371,6 +373,7 @@ mod tests {
             ],
             &[Part(change(5, "d")), Changes(vec![change(5, "e"), change(6, "a")])],
         );
+
         // All events were delivered, but not the end of the revision.
         check(2, vec![Changes(vec![change(5, "ab")])], &[Progress(5)]);
         check(

@@ -272,7 +272,8 @@ mod tests {
             queue.push(Class::Change, "change\n".into());
             queue.push(Class::Ordinary, "two\n".into());
             assert_eq!(drain(&queue, room), expect);
-            assert_eq!((queue.lost(), queue.problem().is_some()), (lost, lost > 0));
+            assert_eq!(queue.lost(), lost);
+            assert_eq!(queue.problem().is_some(), lost > 0);
         };
         check(0, "1 lost\nchange\n1 lost\n", 2);
         check(7, "one\ncha\nchange\n1 lost\n", 1);

@@ -208,8 +208,8 @@ impl MemberContext {
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
         match self.runtime.request(what.into(), timeout).await? {
-            NodeResponse::Applied { revision, term, answer } => {
-                Ok((Header { term, ..self.header(revision) }, answer))
+            NodeResponse::Applied { revision, term, answer: response } => {
+                Ok((Header { term, ..self.header(revision) }, response))
             }
             other => unreachable!("unexpected result of a log entry: {other:?}"),
         }
@@ -223,8 +223,8 @@ impl MemberContext {
     ) -> Result<(Header, Vec<Member>), Error> {
         self.barrier(timeout).await?;
         self.read(|view| raft_kv_store::read::admit_change(view, &change))??;
-        let (header, answer) = self.propose(NodeRequest::Conf(change), timeout).await?;
-        let CommandResponse::Members(members) = answer else {
+        let (header, response) = self.propose(NodeRequest::Conf(change), timeout).await?;
+        let CommandResponse::Members(members) = response else {
             unreachable!("a membership change returns the members");
         };
         Ok((header, members))

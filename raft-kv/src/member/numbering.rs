@@ -48,14 +48,16 @@ mod tests {
     fn numbers_follow_the_clock_unless_it_is_wrong() {
         let at = |seconds: i64| from_seconds(1_800_000_000 + seconds);
         let first = unused_revision(7, at(0));
-        assert_eq!((first, unused_term(7, at(0))), (1_638_720_000_000, 1_638_720_000_000));
+        assert_eq!(first, 1_638_720_000_000);
+        assert_eq!(unused_term(7, at(0)), 1_638_720_000_000);
         // A backup of the restored cluster is restored twice.
         assert_eq!(unused_revision(first + 5, at(1)), first + 50_000);
         assert_eq!(unused_revision(first + 5, at(2)), first + 100_000);
         assert_eq!(unused_revision(first + 5, at(-1)), first + 5 + RECOVERY_REVISIONS);
         assert_eq!(unused_term(1 << 60, at(0)), (1 << 60) + RECOVERY_TERMS);
         let in_years = |years: i64| unused_revision(7, at(years * 365 * 24 * 3600));
-        assert_eq!((in_years(60).to_string().len(), in_years(70)), (14, 7 + RECOVERY_REVISIONS));
+        assert_eq!(in_years(60).to_string().len(), 14);
+        assert_eq!(in_years(70), 7 + RECOVERY_REVISIONS);
         assert!(unused_revision(7, at(1)) > unused_revision(7, at(0)));
     }
 }

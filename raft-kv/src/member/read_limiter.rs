@@ -107,6 +107,7 @@ mod tests {
     async fn concurrent_reads_are_limited() {
         static READS: ReadLimiter = ReadLimiter(LazyLock::new(|| FairQueue::new(3, 3)));
         static NOW: AtomicUsize = AtomicUsize::new(0);
+
         let (open, gate) = std::sync::mpsc::channel::<()>();
         let gate = Arc::new(Mutex::new(gate));
         let read = move || {
@@ -115,15 +116,19 @@ mod tests {
             let _ = gate.lock().recv();
             NOW.fetch_sub(1, Ordering::SeqCst);
         };
+
         let timeout = Duration::from_secs(20);
         let ask = |timeout| tokio::spawn(READS.run(None, timeout, read.clone()));
+
         let first: Vec<_> = (0..3).map(|_| ask(timeout)).collect();
         while NOW.load(Ordering::SeqCst) < 3 {
             tokio::task::yield_now().await;
         }
+
         first.iter().for_each(tokio::task::JoinHandle::abort);
         let busy = ask(Duration::from_millis(20)).await.unwrap();
         assert!(matches!(busy, Err(Error::NotDone(NotDone::Busy))), "{busy:?}");
+
         let rest: Vec<_> = (0..20).map(|_| ask(timeout)).collect();
         drop(open);
         for one in rest {
@@ -144,14 +149,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         let runtime = &node.service().member.runtime;
+
         let read = |records: u64, timeout| {
             let read = move |view: &dyn StateView| {
                 (0..records).try_for_each(|_| view.get(Table::Meta, b"").map(drop)).map(Ok)
             };
             read_state(runtime, None, timeout, read)
         };
+
         let (short, large) = (limits::MAX_SHORT_READ_KEYS, limits::MAX_SHORT_READ_KEYS + 1);
         let timeout = Duration::from_secs(20);
+
         let (open, gate) = std::sync::mpsc::channel::<()>();
         let gate = Arc::new(Mutex::new(gate));
         let others: Vec<_> = (0..limits::MAX_LARGE_READS as u64)
@@ -163,14 +171,17 @@ mod tests {
                 tokio::spawn(LARGE_READS.run(Some(NodeId(number)), timeout, read))
             })
             .collect();
+
         while LARGE_READS.0.free() > 0 {
             tokio::task::yield_now().await;
         }
+
         assert_eq!(read(short, timeout).await, Ok(()));
         assert_eq!(
             read(large, Duration::from_millis(50)).await,
             Err(Error::NotDone(NotDone::Busy))
         );
+
         drop(open);
         assert_eq!(read(large, timeout).await, Ok(()));
         for other in others {

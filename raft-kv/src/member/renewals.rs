@@ -103,7 +103,8 @@ mod tests {
         let renewals = Arc::new(Renewals::default());
         let slots: Vec<_> = (0..1000).filter_map(|_| renewals.admit_watch(GREEDY).ok()).collect();
         let _other = renewals.admit_watch(OTHER).unwrap();
-        assert_eq!((slots.len(), renewals.watching_node_count()), (MAX_CA_WATCHES_PER_NODE, 2));
+        assert_eq!(slots.len(), MAX_CA_WATCHES_PER_NODE);
+        assert_eq!(renewals.watching_node_count(), 2);
 
         drop(slots);
         assert_eq!(renewals.watching_nodes(), [OTHER]);

@@ -52,7 +52,7 @@ const KINDS: [AlertKind; 18] = [
 ];
 /// A follower counts as down only if it is inactive in two samples that are this far apart. One
 /// sample is not enough, because Raft periodically resets the activity flags.
-const SILENCE: Duration = Duration::from_millis(500);
+const ACTIVITY_SAMPLE_GAP: Duration = Duration::from_millis(500);
 /// How long before the CA expires an alert is raised. The notice is long because an operator must
 /// replace the CA manually, and every node then needs a new certificate.
 const CA_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -145,10 +145,10 @@ impl AlertReconciler {
 
     /// Returns all alerts except the alerts about workers.
     async fn cluster_alerts(&mut self) -> Result<ActiveAlerts, Error> {
-        // It takes two samples to know that a follower is down; see `SILENCE`.
+        // It takes two samples to know that a follower is down; see `ACTIVITY_SAMPLE_GAP`.
         let before = self.leader.info().await?.1.followers;
         if before.iter().any(|follower| !follower.active) {
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(ACTIVITY_SAMPLE_GAP).await;
         }
         let (_, info) = self.leader.info().await?;
         let (_, members) = self.leader.members().await?;
@@ -234,8 +234,8 @@ impl AlertReconciler {
     async fn ask_for_failures(&mut self, up: &[Follower]) {
         let ids: Vec<NodeId> = up.iter().map(|follower| follower.member).collect();
         self.reports.retain(|id, _| ids.contains(id));
-        let asked: Vec<_> = ids.iter().map(|id| self.leader.failures_of(*id)).collect();
-        let responses = join_all(asked).await;
+        let queries: Vec<_> = ids.iter().map(|id| self.leader.failures_of(*id)).collect();
+        let responses = join_all(queries).await;
 
         for (id, response) in ids.into_iter().zip(responses) {
             let (responded, known) = self.reports.entry(id).or_insert((Instant::now(), Vec::new()));
@@ -499,6 +499,7 @@ mod tests {
     #[test]
     fn alerts_in_memory_keep_the_times_at_which_they_began_and_ended() {
         let mut alerts = Vec::new();
+
         let mut check = |now, subjects: &[&str]| {
             let active = subjects
                 .iter()
@@ -507,19 +508,23 @@ mod tests {
             let times = |alert: &Alert| (alert.subject.clone(), alert.first, alert.ended);
             alerts.iter().map(times).collect::<Vec<_>>()
         };
+
         let alert = |subject: &str, first, ended: Option<i64>| {
             (subject.to_owned(), from_seconds(first), ended.map(from_seconds))
         };
+
         check(1, &["a"]);
         assert_eq!(check(2, &["a", "b"]), [alert("a", 1, None), alert("b", 2, None)]);
         assert_eq!(check(3, &["b"]), [alert("a", 1, Some(3)), alert("b", 2, None)]);
         assert_eq!(check(4, &["b"]), [alert("a", 1, Some(3)), alert("b", 2, None)]);
         assert_eq!(check(5, &["a", "b"]), [alert("b", 2, None), alert("a", 5, None)]);
+
         for now in 6..1000 {
             check(now, &["b", &now.to_string()]);
         }
         let last = check(1000, &["b"]);
-        assert_eq!((last.len(), last.last()), (MAX_ALERTS, Some(&alert("b", 2, None))));
+        assert_eq!(last.len(), MAX_ALERTS);
+        assert_eq!(last.last(), Some(&alert("b", 2, None)));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::{Client, Error, WatchRequest};
 /// How long one check may spend reading reports. The next check continues where it stopped.
 const MAX_READING: Duration = Duration::from_millis(500);
 /// If no report arrives for this long, the watch is assumed to have caught up.
-const SILENCE: Duration = Duration::from_millis(10);
+const CAUGHT_UP_AFTER: Duration = Duration::from_millis(10);
 
 /// The task failures that the leader has seen since its election.
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl CrashLoops {
 
         let began = Instant::now();
         while began.elapsed() < MAX_READING
-            && let Ok(batch) = tokio::time::timeout(SILENCE, reports.next()).await
+            && let Ok(batch) = tokio::time::timeout(CAUGHT_UP_AFTER, reports.next()).await
         {
             let changes = match batch? {
                 Some(WatchBatch::Changes(changes)) => changes,

@@ -67,12 +67,12 @@ impl Client {
             max_create_revision: revision,
             ..RangeRequest::prefix(format!("{election}/")).limit(1)
         };
-        let found = match self.range(request).await {
+        let response = match self.range(request).await {
             Err(Error::Rejected(_)) => return Ok(Some("a manager that you may not see".into())),
             found => found?.1.kvs.pop(),
         };
 
         let name = |kv: crate::KeyValue| if kv.value.is_empty() { kv.key } else { kv.value };
-        Ok(found.map(|kv| raft_kv_types::readable(&name(kv))))
+        Ok(response.map(|kv| raft_kv_types::readable(&name(kv))))
     }
 }

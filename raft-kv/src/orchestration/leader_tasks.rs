@@ -21,7 +21,6 @@ const COUNT_PAUSE_FACTOR: u32 = 20;
 
 /// Starts the tasks that do the leader's work whenever this member leads. They store the states of
 /// workers, raise and resolve alerts about the cluster, and count the tasks.
-#[doc(hidden)] // for `ClientListener` in raft-kv-server, which calls it
 pub fn start_leader_tasks(
     tasks: &mut BackgroundTasks,
     local: &LocalMember,

@@ -376,13 +376,16 @@ mod tests {
                 _ => panic!("{name}: {problems:?}"),
             }
         };
+
         check("log", None);
         check("first-minute", None);
         check("incoming", None);
+
         check("epoch-7", Some((Severity::Note, "epoch 7")));
         check("epoch-7-2", Some((Severity::Note, "epoch 7")));
         check("epoch-7-1", Some((Severity::Note, "unknown or left-over")));
         check("epoch-x", Some((Severity::Note, "unknown or left-over")));
+
         check("staging.recover", Some((Severity::Note, "left over from an interrupted")));
         check("staging.complete", None);
         check("damaged", Some((Severity::Note, "replaced")));

@@ -150,12 +150,12 @@ pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Resu
 /// Stops the node as soon as a read finds damage, so that no more data is served. The next start
 /// repairs the damage. Runs until the node stops.
 pub(crate) async fn guard(member: Arc<MemberContext>, dir: PathBuf) {
-    let mut ended = member.runtime.ended();
+    let mut runtime_ended = member.runtime.ended();
     tokio::select! {
         () = member.runtime.state().wait_for_failure() => {}
         // If the data directory turns out to be an old copy, the Raft loop stops without a storage
         // failure.
-        _ = ended.wait_for(Option::is_some) => {}
+        _ = runtime_ended.wait_for(Option::is_some) => {}
     }
 
     if let Some(damage) = damage_of(&member) {

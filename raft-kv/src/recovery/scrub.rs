@@ -97,12 +97,12 @@ async fn round(
     let stop = StopOnDrop(control.clone());
     let round = ScrubRound { state: state.clone(), files, log, rate };
     let running = control.clone();
-    let found = tokio::task::spawn_blocking(move || round.run(&running)).await;
-    let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
+    let result = tokio::task::spawn_blocking(move || round.run(&running)).await;
+    let Some(mut result) = result.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
 
     let (current_state, current_files) = member.runtime.state().data_files()?;
-    found.retain(|problem| {
+    result.retain(|problem| {
         is_still_in_use(Path::new(&problem.file), &state, &current_state, &current_files)
     });
 
@@ -110,12 +110,12 @@ async fn round(
     status.rounds += 1;
     status.ended = Some(SystemTime::now());
     status.bytes = control.bytes.load(Ordering::Relaxed);
-    status.problems += found.len() as u64;
+    status.problems += result.len() as u64;
 
-    for Problem { file, offset, description: what, .. } in &found {
+    for Problem { file, offset, description: what, .. } in &result {
         tracing::error!(file, offset, what, "damaged");
     }
-    Ok(found.into_iter().next().map(StorageFailure::from))
+    Ok(result.into_iter().next().map(StorageFailure::from))
 }
 
 /// Whether a `file` that a round has read is still part of the member's data. During the round,

@@ -219,7 +219,7 @@ impl ApplyStage {
     pub(super) fn run(stage: &Mutex<Self>, inbox: &Receiver<ApplyThreadMessage>) {
         let credit = stage.lock().collection_credit.clone();
         let mut more_to_collect = true;
-        let ended = loop {
+        let result = loop {
             let pause = match more_to_collect {
                 true if credit.is_used_up() => LOW_DISK_CHECK_INTERVAL,
                 true => Duration::ZERO,
@@ -236,12 +236,12 @@ impl ApplyStage {
         };
 
         let mut stage = stage.lock();
-        if let Err(failed) = ended {
+        if let Err(failed) = result {
             // A shutdown is not clean if the last flush fails.
-            stage.ended.send_if_modified(|ended| {
-                let clean = *ended == Some(Error::NotDone(NotDone::ShuttingDown));
+            stage.ended.send_if_modified(|result| {
+                let clean = *result == Some(Error::NotDone(NotDone::ShuttingDown));
                 if clean {
-                    *ended = Some(stopped(&failed));
+                    *result = Some(stopped(&failed));
                 }
                 clean
             });
@@ -472,14 +472,17 @@ mod tests {
                 CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
             assert_eq!(is_short(&entry), expect, "{text:.200}");
         };
+
         let put = |bytes: usize| PutRequest::new("k", vec![0_u8; bytes]);
         let delete = |range| DeleteRequest::new(range);
         let txn = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
+
         check(vec![Command::Put(put(1000)); 4], true);
         check(vec![Command::Put(put(1)); 5], false);
         check(vec![Command::Put(put(MAX_DIRECT_BYTES))], false);
         check(vec![txn(TxnOp::Put(put(1)))], true);
         check(vec![txn(TxnOp::Delete(delete(KeyRange::prefix("k"))))], false);
+
         let deletes = |count| Txn {
             success: vec![TxnOp::Delete(delete(KeyRange::key("k"))); count],
             ..Txn::default()
@@ -487,10 +490,12 @@ mod tests {
         check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS))], true);
         // Each value may be long, and is read.
         check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS + 1))], false);
+
         check(vec![Command::Delete(delete(KeyRange::key("k")))], true);
         check(vec![Command::Delete(delete(KeyRange::prefix("k")))], false);
         // Old versions are removed afterwards.
         check(vec![Command::Compact { revision: 1 }], false);
+
         let first_of_leader = CommittedEntry {
             index: 2,
             term: 1,

@@ -91,17 +91,21 @@ mod tests {
             (CommitTimer::default(), Histogram::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         let sum = || durations.sum().as_secs();
+
         timer.appended(5, false, at(0));
         timer.committed(5, at(9), &durations);
         assert_eq!(sum(), 0, "it followed");
+
         timer.appended(5, true, at(10));
         timer.appended(7, true, at(20));
         timer.appended(7, true, at(21));
         timer.appended(8, true, at(22));
         timer.committed(6, at(23), &durations);
         assert_eq!(sum(), 0, "a part of a batch is not enough");
+
         timer.committed(8, at(24), &durations);
         assert_eq!(sum(), 4 + 2);
+
         timer.appended(9, true, at(30));
         timer.appended(9, false, at(31));
         timer.committed(9, at(32), &durations);

@@ -78,9 +78,9 @@ impl SharedLog {
 
     fn while_busy<T>(&self, now: Instant, work: impl FnOnce() -> T) -> T {
         *self.busy_since.lock() = Some(now);
-        let done = work();
+        let result = work();
         *self.busy_since.lock() = None;
-        done
+        result
     }
 
     /// Prepares the next segment, and updates the marker.

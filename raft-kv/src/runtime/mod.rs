@@ -323,10 +323,11 @@ impl NodeRuntime {
         request: NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, Error> {
-        let (answer, response) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
-        let message = RaftThreadMessage::Request { request, arrived, timeout, answer, traced };
+        let message =
+            RaftThreadMessage::Request { request, arrived, timeout, answer: reply, traced };
 
         if self.to_raft.send(message).is_err() {
             return Err(self.why_ended());
@@ -341,8 +342,8 @@ impl NodeRuntime {
             return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
         }
 
-        let (answer, response) = oneshot::channel();
-        if let Some(message) = self.waiting_reads.add(answer) {
+        let (reply, response) = oneshot::channel();
+        if let Some(message) = self.waiting_reads.add(reply) {
             // If the loop has exited, the message is dropped, which notifies the callers.
             let _ = self.to_raft.send(RaftThreadMessage::Reads(message));
         }
@@ -577,9 +578,9 @@ impl NodeRuntime {
         &self,
         question: fn(oneshot::Sender<T>) -> RaftThreadMessage,
     ) -> Result<T, Error> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         self.to_raft.send(question(sender)).map_err(|_| self.why_ended())?;
-        answer.await.map_err(|_| self.why_ended())
+        response.await.map_err(|_| self.why_ended())
     }
 
     /// Whether a write to the log has been waiting for the disk for two election timeouts. This

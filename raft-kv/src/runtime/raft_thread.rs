@@ -213,9 +213,15 @@ impl RaftThread {
                     bytes += size;
                     frames.push((from, frame));
                 }
-                RaftThreadMessage::Request { request, arrived, timeout, answer, traced } => {
+                RaftThreadMessage::Request {
+                    request,
+                    arrived,
+                    timeout,
+                    answer: response,
+                    traced,
+                } => {
                     self.durations.queue.record(now.saturating_duration_since(arrived));
-                    let ticket = self.ticket(Callers::One(answer));
+                    let ticket = self.ticket(Callers::One(response));
                     if let Some(traced) = traced {
                         self.traced.insert(ticket, traced);
                     }
@@ -230,7 +236,7 @@ impl RaftThread {
                     for (arrived, _) in &reads {
                         self.durations.queue.record(now.saturating_duration_since(*arrived));
                     }
-                    let callers = reads.into_iter().map(|(_, answer)| answer).collect();
+                    let callers = reads.into_iter().map(|(_, response)| response).collect();
                     let deadline = now - self.clock + self.read_timeout;
                     let ticket = self.ticket(Callers::Reads(callers, now));
                     requests.push(LocalRequest { ticket, deadline, request: NodeRequest::Barrier });
@@ -242,17 +248,17 @@ impl RaftThread {
                     inputs.push(input);
                 }
                 // The client may be gone.
-                RaftThreadMessage::RaftStatus(answer) => {
-                    drop(answer.send((self.engine.status(), self.engine.proposal_counts())))
+                RaftThreadMessage::RaftStatus(response) => {
+                    drop(response.send((self.engine.status(), self.engine.proposal_counts())))
                 }
-                RaftThreadMessage::CatchUpProblems(answer) => {
-                    drop(answer.send(self.engine.catch_up_problems()))
+                RaftThreadMessage::CatchUpProblems(response) => {
+                    drop(response.send(self.engine.catch_up_problems()))
                 }
-                RaftThreadMessage::DiskOutlook(answer) => {
-                    let _ = answer.send(self.engine.disk_outlook(self.clock.elapsed()));
+                RaftThreadMessage::DiskOutlook(response) => {
+                    let _ = response.send(self.engine.disk_outlook(self.clock.elapsed()));
                 }
-                RaftThreadMessage::LeasesByExpiry(answer) => {
-                    drop(answer.send(self.engine.leases_by_expiry()))
+                RaftThreadMessage::LeasesByExpiry(response) => {
+                    drop(response.send(self.engine.leases_by_expiry()))
                 }
                 RaftThreadMessage::Failed(error) => return Err(error),
                 RaftThreadMessage::StorageFailed(failed) => {

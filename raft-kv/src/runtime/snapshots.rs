@@ -40,8 +40,8 @@ fn clean_directory(dir: &Path, keep: &str) -> Result<(), StorageFailure> {
         move |error| StorageFailure::io(dir.display().to_string(), action, &error)
     };
 
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(fail("creating the directory"))?;
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(fail("creating the directory"))?;
 
     for entry in std::fs::read_dir(dir).map_err(fail("listing the directory"))? {
         let entry = entry.map_err(fail("listing the directory"))?;
@@ -282,22 +282,27 @@ mod tests {
     fn the_announced_checkpoint_is_sent_even_if_there_is_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
         let all = CheckpointStore::new(dir.path()).unwrap();
+
         all.add(5, write).unwrap();
         let first = all.take(5);
         all.add(9, write).unwrap();
         all.add(9, |_| panic!("it exists already")).unwrap();
         assert_eq!(all.count(), 2);
         assert!(first.ends_with(format!("{:020}", 5)) && first.exists(), "kept while it is sent");
+
         assert_eq!(all.take(5), first);
         assert!(all.take(9).exists());
         assert!(!all.take(7).exists(), "never made");
+
         (0..3).for_each(|_| all.release());
         assert!(first.exists());
         all.release();
         assert!(!first.exists() && all.take(9).exists());
+
         all.release();
         all.forget_before(9);
         assert!(all.take(9).exists());
+
         all.release();
         all.forget_before(10);
         assert!(!all.take(9).exists());
@@ -346,9 +351,11 @@ mod tests {
     fn a_partial_snapshot_is_removed_unless_another_transfer_uses_it() {
         let dir = tempfile::tempdir().unwrap();
         let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+
         let partial_dir = incoming.start().unwrap();
         std::fs::create_dir(&partial_dir).unwrap();
         let first = incoming.broken(true);
+
         assert_eq!(
             incoming.start().as_ref(),
             Some(&partial_dir),
@@ -356,11 +363,13 @@ mod tests {
         );
         incoming.forget(first);
         assert!(partial_dir.exists(), "it is being received");
+
         let second = incoming.broken(true);
         incoming.forget(first);
         assert!(partial_dir.exists(), "there was another transfer since");
         incoming.forget(second);
         assert!(!partial_dir.exists());
+
         std::fs::create_dir(incoming.start().unwrap()).unwrap();
         incoming.forget_broken();
         assert!(partial_dir.exists(), "it is being received");
@@ -373,23 +382,27 @@ mod tests {
     fn one_snapshot_is_received_at_a_time_until_it_is_installed() {
         let dir = tempfile::tempdir().unwrap();
         let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+
         let begin = || {
             let partial_dir = incoming.start().unwrap();
             std::fs::create_dir(&partial_dir).unwrap();
             partial_dir
         };
         let busy = || assert_eq!(incoming.start(), None);
+
         // The transfer breaks.
         let partial_dir = begin();
         busy();
         incoming.broken(false);
         assert!(!partial_dir.exists());
+
         // Complete, and ignored by raft.
         let partial_dir = begin();
         incoming.complete(meta(3), partial_dir.clone());
         busy();
         incoming.settle(false);
         assert!(!partial_dir.exists());
+
         // Complete and accepted: the directory stays until the snapshot is installed.
         let partial_dir = begin();
         incoming.complete(meta(4), partial_dir.clone());
@@ -397,6 +410,7 @@ mod tests {
         busy();
         assert_eq!(incoming.take(&meta(4)).unwrap(), partial_dir);
         busy();
+
         // The installation moves the directory.
         std::fs::remove_dir(&partial_dir).unwrap();
         incoming.installed();

@@ -24,9 +24,9 @@ pub(super) struct WaitingReads(SharedReads);
 impl WaitingReads {
     /// Adds a read. For the first waiting read, this returns a message that must be sent to the
     /// Raft thread, which then takes all of the reads.
-    pub(super) fn add(&self, answer: Answer) -> Option<ReadsMessage> {
+    pub(super) fn add(&self, response: Answer) -> Option<ReadsMessage> {
         let mut reads = self.0.lock();
-        reads.push((Instant::now(), answer));
+        reads.push((Instant::now(), response));
         (reads.len() == 1).then(|| ReadsMessage(Some(self.0.clone())))
     }
 }
@@ -60,8 +60,8 @@ mod tests {
     fn reads_share_a_message_until_it_is_taken() {
         let reads = WaitingReads::default();
         let add = || {
-            let (answer, response) = oneshot::channel();
-            (reads.add(answer), response)
+            let (reply, response) = oneshot::channel();
+            (reads.add(reply), response)
         };
         let (message, _first) = add();
         let (None, _second) = add() else { panic!("there is a message already") };

@@ -446,12 +446,12 @@ impl Service {
         let loaded = self.costly_writes.loaded_bytes(origin, &command, timeout).await?;
         let is_costly =
             loaded > SMALL_RESPONSE_BYTES || raft_kv_store::read::depends_on_keys(&command);
-        let (header, answer) = if is_costly {
+        let (header, response) = if is_costly {
             Box::pin(self.costly_writes.apply(origin, logged, command, loaded, timeout)).await?
         } else {
             self.member.propose(NodeRequest::Command { command, origin: logged }, timeout).await?
         };
-        Ok((header, Response::Command(answer)))
+        Ok((header, Response::Command(response)))
     }
 
     async fn compact(

@@ -52,16 +52,20 @@ async fn through_rotations(
 ) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), names).await;
+
     let files = client(&nodes[0], dir.path(), "kept").await;
     let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
     let load = Load::start(&vec![client.clone(); 3], &vec![client.clone(); 5], PAUSE).await;
+
     for _ in 0..rotations {
         rotated(&nodes[0].client(), deadline, stolen).await;
     }
     // Connections that use the old root are closed a moment later.
     load.go_on(400).await;
+
     let own = nodes[0].client();
     let result = load.stop(&own).await;
+
     let renewals = client.renewals().unwrap().borrow().clone();
     if result.is_ok() {
         assert!(renewals.renewed >= rotations, "{renewals:?}");
@@ -71,6 +75,7 @@ async fn through_rotations(
             .unwrap();
         again.put("k", "v").await.unwrap();
     }
+
     drop(client);
     shut_down(nodes).await;
     result

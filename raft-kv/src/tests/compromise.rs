@@ -57,23 +57,27 @@ async fn a_replaced_certificate_grants_nothing_through_any_protocol() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let (old, endpoints) =
         (issued(&nodes[0], "laptop", IssuedFor::Administrator).await, [nodes[0].addr().to_owned()]);
+
     write_credentials(dir.path(), &old).unwrap();
     renew_once(&endpoints, dir.path()).await.unwrap();
     let new = read_credentials_in(dir.path()).unwrap();
+
     Client::connect(&endpoints, new.clone()).await.unwrap().members().await.unwrap();
     until("the new key is recorded as used", async || {
         let status = nodes[0].client().ca_status().await.unwrap();
         status.nodes.iter().any(|node| node.name == "laptop" && node.replaced.is_some())
     })
     .await;
+
     for (credentials, is_current) in [(old, false), (new, true)] {
         let certificate = ClientCertificate::from_leaf(&credentials.chain[0]).unwrap();
         let caller = nodes[0].local().caller(None, Some(&certificate)).unwrap();
         let member = nodes[0].local().acting_as(caller).with_certificate(&certificate);
+
         member.put("k", "v").await.unwrap();
-        let added =
+        let result =
             member.change_auth(AuthChange::UserAdd { name: "u".into(), password: None }).await;
-        assert_eq!(added.is_ok(), is_current, "{added:?}");
+        assert_eq!(result.is_ok(), is_current, "{result:?}");
     }
 }
 
@@ -108,12 +112,14 @@ async fn a_secret_is_readable() -> bool {
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = new_client(&nodes[0], "app", IssuedFor::Anyone).await;
     let manager = Orchestrator::new(nodes[0].client(), SystemClock);
+
     let first = manager.create(secret("hunter2")).await.unwrap();
     // An update without a spec keeps it, also across a new data key.
     manager
         .update(Object { version: first.version, name: "database".into(), ..secret("") })
         .await
         .unwrap();
+
     for revision in [first.version, 0] {
         let request = RangeRequest { revision, ..RangeRequest::prefix("_rk/o/") };
         let stored = client.range(request).await.unwrap().1.kvs;
@@ -122,6 +128,7 @@ async fn a_secret_is_readable() -> bool {
             return true;
         }
     }
+
     assert!(nodes[0].client().autolock(true).await.unwrap().settled);
     let admin = new_client(&nodes[0], "manager", IssuedFor::Administrator).await;
     for (reader, expect) in
@@ -134,6 +141,7 @@ async fn a_secret_is_readable() -> bool {
             expect
         );
     }
+
     client.seal_secret("db", "forged".into()).await.unwrap_err();
     let sealed = nodes[0].client().seal_secret("db", "text".into()).await.unwrap();
     assert_eq!(

@@ -37,34 +37,40 @@ fn count(range: KeyRange) -> TxnOp {
 async fn costly_transactions_do_not_enter_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with_keys(dir.path()).await;
+
     let mut success = vec![count(KeyRange::all()); 120];
     success.push(TxnOp::Put(put("a", "x")));
     let txn = Txn { success, ..Txn::default() };
     let before = committed(&nodes[0].client()).await;
+
     let caller = |number: usize| {
         let (client, txn) = (nodes[number % 2].client(), txn.clone());
         tokio::spawn(async move {
             for _ in 0..10 {
-                let refused = client.txn(txn.clone()).await.unwrap_err();
-                let field = matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "transaction");
-                assert!(field, "{refused}");
+                let error = client.txn(txn.clone()).await.unwrap_err();
+                let field = matches!(&error, Error::Rejected(Rejection::Invalid { field, .. }) if field == "transaction");
+                assert!(field, "{error}");
             }
         })
     };
     let callers: Vec<_> = (0..8).map(caller).collect();
+
     let other = nodes[1].client();
     let mut puts = 0;
     while puts < 50 || callers.iter().any(|caller| !caller.is_finished()) {
         other.put("other", puts.to_string()).await.unwrap();
         puts += 1;
     }
+
     for caller in callers {
         caller.await.unwrap();
     }
+
     let entries = committed(&other).await - before;
     // The cluster itself may have added a few entries in the meantime.
     assert!(entries < puts + 30, "{entries} entries for {puts} puts");
     assert!(other.get("a").await.unwrap().is_none());
+
     shut_down(nodes).await;
 }
 
@@ -75,6 +81,7 @@ async fn costly_transactions_do_not_enter_the_log() {
 async fn transactions_with_ranges_get_their_results() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with_keys(dir.path()).await;
+
     for (number, node) in nodes.iter().enumerate() {
         let client = node.client();
         let some = KeyRange::span(key_of(0), key_of(3000));
@@ -85,6 +92,7 @@ async fn transactions_with_ranges_get_their_results() {
         };
         let new = TxnOp::Put(put(&format!("k/000000-{number}"), ""));
         let success = vec![count(some.clone()), new, count(some)];
+
         let (_, response) =
             client.txn(Txn { compares: vec![exist], success, ..Txn::default() }).await.unwrap();
         let counts: Vec<i64> = response
@@ -95,11 +103,10 @@ async fn transactions_with_ranges_get_their_results() {
                 _ => None,
             })
             .collect();
-        assert_eq!(
-            (response.succeeded, counts),
-            (true, vec![3000 + number as i64, 3001 + number as i64])
-        );
+        assert!(response.succeeded);
+        assert_eq!(counts, vec![3000 + number as i64, 3001 + number as i64]);
     }
+
     let all = DeleteRequest::prefix("k/");
     let (_, deleted) = nodes[1].client().delete_with(all).await.unwrap();
     assert_eq!(deleted.deleted as usize, KEYS + 2);

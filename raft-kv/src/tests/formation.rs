@@ -70,6 +70,7 @@ async fn members_form_one_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [2, 1, 0]] {
         let dir = tempfile::tempdir().unwrap();
         let configs = configs(dir.path(), &["a", "b", "c"]);
+
         let start = |number: usize| {
             let (earlier, own) = (&order[..number], &configs[order[number]]);
             let configs = &configs;
@@ -80,10 +81,14 @@ async fn members_form_one_cluster_in_any_start_order() {
                 started(own).await
             }
         };
+
         let (one, two, three) = tokio::join!(start(0), start(1), start(2));
         have_joined(&[&one, &two, &three]).await;
+
         let tokens = one.client().tokens().await.unwrap();
-        assert_eq!((tokens.len(), tokens[0].0.as_str(), tokens[0].1.expires), (1, "cluster", None));
+        assert_eq!(tokens.len(), 1);
+        assert_eq!(tokens[0].0.as_str(), "cluster");
+        assert_eq!(tokens[0].1.expires, None);
         shut_down([one, two, three]).await;
     }
 }
@@ -227,8 +232,10 @@ async fn announce_on(
 ) -> Result<Response, Error> {
     let secret = config.join.as_ref().unwrap().token.0.parse::<ClusterToken>().unwrap().secret();
     let session = connection.session_id();
+
     let endpoints = secret.prove(TokenClaim::Endpoints(endpoints), &session);
     let proof = secret.prove(TokenClaim::Node, &session);
+
     let request = Request::FindCluster {
         proof,
         new_member: Some(WaitingMember {
@@ -332,17 +339,20 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let (first, list) = (&configs[0], configs[0].join.clone().unwrap().endpoints);
+
     let joined = async {
         announce_others(first, &list).await;
         // Its disk has no space for the data.
         let full = tuning().free_space(FreeSpace::Custom(Arc::new(|| 0u64)));
         started(&configs[1].clone().tuning(full)).await
     };
+
     let b = tokio::select! {
         started = Node::start(first.clone()) => panic!("it must not serve clients alone: \
                                                         {started:?}"),
         b = joined => b,
     };
+
     let mut empty = first.clone();
     empty.data_dir = dir.path().join("empty");
     let again = async {
@@ -350,6 +360,7 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
         assert!(b.leave_lost_cluster().await.unwrap());
         started(&configs[1]).await
     };
+
     let (a, b, c) = tokio::join!(started(&empty), again, started(&configs[2]));
     have_joined(&[&a, &b, &c]).await;
     shut_down([a, b, c]).await;
@@ -364,7 +375,9 @@ async fn members_of_a_new_cluster_get_other_certificates() {
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let first = &configs[0];
     let ClusterToJoin { token, endpoints: list } = first.join.clone().unwrap();
+
     let (key, secret) = (NodeKey::generate(), token.0.parse::<ClusterToken>().unwrap().secret());
+
     let join = || async {
         let connection = MemberConnection::unverified(&list[0]).await.ok()?;
         announce_on(&connection, first, 1, &list).await.ok()?;
@@ -375,12 +388,14 @@ async fn members_of_a_new_cluster_get_other_certificates() {
             _ => None,
         }
     };
+
     let readmitted = async {
         announce_others(first, &list).await;
         let joined = eventually("a member joins the new cluster", join).await;
         let credentials = Credentials::new(&key, &joined.chain, &joined.roots);
         readmit(&credentials, &token.0, &list[..1]).await.unwrap();
     };
+
     tokio::select! {
         started = Node::start(first.clone()) => panic!("it must not serve clients alone: \
                                                         {started:?}"),
@@ -392,11 +407,13 @@ async fn members_of_a_new_cluster_get_other_certificates() {
 #[ignore = "slow"]
 async fn members_with_a_wrong_cluster_token_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
+
     // A list with one entry: the member is the whole cluster.
     let one = configs(dir.path(), &["a"]).remove(0);
     let ClusterToJoin { token, endpoints: list } = one.join.clone().unwrap();
     let a = started(&one).await;
     wait_for_leader(&a).await;
+
     let two = config(dir.path(), "b");
     let wrong = ClusterToken::generate().to_string();
     for started in [
@@ -408,6 +425,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
         };
         assert!(why.contains("unknown"), "{why}");
     }
+
     let b = Node::join(two, &token.0, &list).await.unwrap();
     have_joined(&[&a, &b]).await;
     shut_down([b, a]).await;
@@ -428,10 +446,10 @@ async fn the_cluster_token_enrolls_administrators() {
     assert_eq!(client.tokens().await.unwrap().len(), 1);
     // Other tokens for members are not for clients.
     let other = client.join_token(Role::Manager).await.unwrap();
-    let refused = enroll(&other, &endpoints, "x").await;
+    let result = enroll(&other, &endpoints, "x").await;
     assert!(
-        matches!(refused, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))),
-        "{refused:?}"
+        matches!(result, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))),
+        "{result:?}"
     );
     shut_down([a]).await;
 }
@@ -443,19 +461,23 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
     let one = configs(dir.path(), &["a"]).remove(0);
     let a = started(&one).await;
     wait_for_leader(&a).await;
+
     let secret = one.join.unwrap().token.0.parse::<ClusterToken>().unwrap().secret();
     let addr = free_addr().unwrap().to_string();
+
     let join = || async {
         let request = join_request(&secret, &NodeKey::generate(), &addr);
         let connection = MemberConnection::unverified(a.addr()).await.unwrap();
         ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap()).unwrap()
     };
+
     // The first process has stopped, but its request is still in progress.
     let (first, second) = tokio::join!(join(), join());
     for answered in [first, second] {
         let may_retry = matches!(answered, Ok((_, Response::Joined(_))) | Err(Error::NotDone(_)));
         assert!(may_retry, "{answered:?}");
     }
+
     let third = join().await;
     assert!(matches!(third, Ok((_, Response::Joined(_)))), "{third:?}");
     shut_down([a]).await;
@@ -467,10 +489,13 @@ async fn a_member_waits_for_the_cluster_that_it_joins() {
     let dir = tempfile::tempdir().unwrap();
     let first = config(dir.path(), "a");
     let a = started(&first).await;
+
     let token = a.client().join_token(Role::Manager).await.unwrap();
     a.shutdown().await.unwrap();
+
     let bind = || async { tokio::net::UdpSocket::bind(first.listen_addr).await.ok() };
     let socket = eventually("the address is free", bind).await;
+
     let second = config(dir.path(), "b").join(token, [first.listen_addr.to_string()]);
     let opened = async {
         // Each attempt has its own port. After the second one, the first has failed.
@@ -481,6 +506,7 @@ async fn a_member_waits_for_the_cluster_that_it_joins() {
         drop(socket);
         started(&first).await
     };
+
     let (b, a) = tokio::join!(started(&second), opened);
     have_joined(&[&a, &b]).await;
     shut_down([b, a]).await;
@@ -522,9 +548,9 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
     for twin in
         [same_name("d", &other_addr).advertise_addr(addr.clone()), same_name("d", &other_addr)]
     {
-        let refused = Node::join(twin, &token, &endpoints).await;
-        let Err(StartError::Rejected(Rejection::MemberConflict { owner, .. })) = refused else {
-            panic!("{refused:?}");
+        let result = Node::join(twin, &token, &endpoints).await;
+        let Err(StartError::Rejected(Rejection::MemberConflict { owner, .. })) = result else {
+            panic!("{result:?}");
         };
         assert_eq!(owner, c.id());
     }
@@ -534,10 +560,10 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
     c.shutdown().await.unwrap();
     eventually("the address is free", async || std::net::UdpSocket::bind(&addr).ok()).await;
     // With another address, it is another member.
-    let refused = Node::join(same_name("d", &other_addr), &token, &endpoints).await;
+    let result = Node::join(same_name("d", &other_addr), &token, &endpoints).await;
     assert!(
-        matches!(refused, Err(StartError::Rejected(Rejection::MemberConflict { .. }))),
-        "{refused:?}"
+        matches!(result, Err(StartError::Rejected(Rejection::MemberConflict { .. }))),
+        "{result:?}"
     );
     let c = Node::join(same_name("d", &addr), &token, &endpoints).await.unwrap();
     assert_ne!(c.id(), old);
@@ -547,10 +573,10 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
     let old = c.id();
     end([b, c]).await;
     eventually("the address is free", async || std::net::UdpSocket::bind(&addr).ok()).await;
-    let refused = Node::join(same_name("e", &addr), &token, &endpoints).await;
+    let result = Node::join(same_name("e", &addr), &token, &endpoints).await;
     assert!(
-        matches!(refused, Err(StartError::Cluster(Error::NotDone(_) | Error::Unknown(_)))),
-        "{refused:?}"
+        matches!(result, Err(StartError::Cluster(Error::NotDone(_) | Error::Unknown(_)))),
+        "{result:?}"
     );
     let (_, members) = a.client().local_members().await.unwrap();
     assert!(members.len() == 3 && members.iter().any(|member| member.record.id == old));

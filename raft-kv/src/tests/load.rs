@@ -22,37 +22,40 @@ impl Load {
     /// Starts a writer or a watcher for each of the clients. A writer pauses after each write.
     pub async fn start(writers: &[Client], watchers: &[Client], pause: Duration) -> Self {
         let (end, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+
         let mut watching = Vec::new();
         for client in watchers {
             let mut watch = client.watch(crate::WatchRequest::prefix("load/")).await.unwrap();
             watching.push(tokio::spawn(async move {
-                let mut seen = Vec::new();
+                let mut events = Vec::new();
                 while let Some(batch) = watch.next().await? {
                     let WatchBatch::Changes(changes) = batch else { continue };
                     for event in changes.iter().flat_map(|change| &change.events) {
                         if event.kv.key == "load/end" {
-                            return Ok(seen);
+                            return Ok(events);
                         }
-                        seen.push(String::from_utf8(event.kv.value.to_vec()).unwrap());
+                        events.push(String::from_utf8(event.kv.value.to_vec()).unwrap());
                     }
                 }
-                Ok(seen)
+                Ok(events)
             }));
         }
+
         let write = |(number, client): (usize, &Client)| {
             let (client, end, written) = (client.clone(), end.clone(), written.clone());
             tokio::spawn(async move {
-                let mut done = 0;
+                let mut completed = 0;
                 while !end.load(Ordering::Relaxed) {
-                    client.put("load/n", format!("{number} {done}")).await?;
-                    done += 1;
+                    client.put("load/n", format!("{number} {completed}")).await?;
+                    completed += 1;
                     written.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(pause).await;
                 }
-                Ok(done)
+                Ok(completed)
             })
         };
         let writers = writers.iter().enumerate().map(write).collect();
+
         Self { end: end.clone(), written: written.clone(), writers, watchers: watching }
     }
 
@@ -71,16 +74,16 @@ impl Load {
         self.end.store(true, Ordering::Relaxed);
         let mut written = Vec::new();
         for (number, writer) in self.writers.into_iter().enumerate() {
-            let done = writer.await.unwrap().map_err(|error| format!("a write: {error}"))?;
-            written.extend((0..done).map(|at| format!("{number} {at}")));
+            let completed = writer.await.unwrap().map_err(|error| format!("a write: {error}"))?;
+            written.extend((0..completed).map(|at| format!("{number} {at}")));
         }
         written.sort();
         own.put("load/end", "").await.map_err(|error| error.to_string())?;
         for watcher in self.watchers {
-            let mut seen = watcher.await.unwrap().map_err(|error| format!("a watch: {error}"))?;
-            seen.sort();
-            if seen != written {
-                return Err(format!("{} events of {} writes", seen.len(), written.len()));
+            let mut events = watcher.await.unwrap().map_err(|error| format!("a watch: {error}"))?;
+            events.sort();
+            if events != written {
+                return Err(format!("{} events of {} writes", events.len(), written.len()));
             }
         }
         if written.is_empty() { Err("nothing was written".into()) } else { Ok(()) }

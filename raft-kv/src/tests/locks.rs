@@ -32,7 +32,8 @@ async fn a_lock_has_one_holder_and_waiters_survive_the_leader() {
     let (first, second) = (local.session(TTL).await.unwrap(), remote.session(TTL).await.unwrap());
     let held = first.campaign("gc", "one").await.unwrap();
     let key = Election::new(remote.clone(), "gc").leader().await.unwrap().1.unwrap();
-    assert_eq!((key.key, key.value), (format!("gc/{:x}", first.lease()).into(), "one".into()));
+    assert_eq!(key.key, format!("gc/{:x}", first.lease()));
+    assert_eq!(key.value, "one");
 
     // A caller that gives up leaves no key behind, and does not release the lock of its own
     // session.

@@ -87,6 +87,7 @@ async fn transactions_take_effect_once_while_the_leader_crashes() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let leader = cluster.leader().await;
     let orchestrator = cluster.node((leader + 1) % 3).orchestrator();
+
     let write = |writer: u8| {
         let orchestrator = orchestrator.clone();
         tokio::spawn(async move {
@@ -103,10 +104,13 @@ async fn transactions_take_effect_once_while_the_leader_crashes() {
             }
         })
     };
+
     let mut events = orchestrator.store().watch_key("a").await.unwrap();
     let writers: Vec<_> = (b'a'..=b'h').map(write).collect();
+
     events.next().await.unwrap().unwrap();
     cluster.crash(leader);
+
     for writer in writers {
         writer.await.unwrap();
     }

@@ -17,18 +17,23 @@ async fn a_removed_member_stops_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let gone = nodes.pop().unwrap();
+
     // Without force, only a voter that does not respond is removed.
     for node in &nodes {
-        let refused = node.client().remove_member(gone.id(), false).await.unwrap_err().to_string();
-        assert!(refused.contains("`force`"), "{refused}");
+        let error = node.client().remove_member(gone.id(), false).await.unwrap_err().to_string();
+        assert!(error.contains("`force`"), "{error}");
     }
+
     let (_, members) = nodes[1].client().remove_member(gone.id(), true).await.unwrap();
     assert_eq!(members.len(), 2);
+
     let Error::Stopped(why) = gone.stopped().await else { panic!("the member stops") };
     assert!(why.contains("removed"), "{why}");
     assert!(gone.shutdown().await.is_err());
+
     nodes[0].client().put("k", "v").await.unwrap();
-    // The certificate is rejected, also after a restart.
+
+    // The certificate is rejected, even after a restart.
     match Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await {
         Err(_) => {}
         Ok(back) => {
@@ -49,8 +54,8 @@ async fn the_leader_can_be_removed_and_the_last_voter_cannot() {
     let (_, members) = other.client().remove_member(leader, true).await.unwrap();
     assert_eq!(members.len(), 1);
     other.client().put("k", "v").await.unwrap();
-    let refused = other.client().remove_member(other.id(), false).await.unwrap_err().to_string();
-    assert!(refused.contains("only voter"), "{refused}");
+    let error = other.client().remove_member(other.id(), false).await.unwrap_err().to_string();
+    assert!(error.contains("only voter"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,36 +81,45 @@ async fn a_restarted_member_accepts_a_leader_that_joined_in_the_meantime() {
     let new = join(&nodes[0], config(dir.path(), "d")).await;
     make_leader(&nodes[0].client(), &new).await;
     new.client().put("k", "v").await.unwrap();
-    let back = open(&dir.path().join("c")).await;
+    let restarted = open(&dir.path().join("c")).await;
     // If the member kept rejecting the unknown leader, it would never catch up.
     eventually("the member has caught up", async || {
-        let found = back.client().get("k").await.ok().flatten();
+        let found = restarted.client().get("k").await.ok().flatten();
         found.map(|kv| assert_eq!(kv.value, "v"))
     })
     .await;
-    assert_eq!(back.leadership().borrow().leader, Some(new.id()), "the leader has not changed");
+    assert_eq!(
+        restarted.leadership().borrow().leader,
+        Some(new.id()),
+        "the leader has not changed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+
     let old = nodes.pop().unwrap();
     let (old_id, data_dir, image) = (old.id(), dir.path().join("c"), dir.path().join("image"));
     old.shutdown().await.unwrap();
     copy(&data_dir, &image);
-    let back = open(&data_dir).await;
+
+    let restarted = open(&data_dir).await;
     for number in 0..50 {
-        back.client().put(format!("k{number}"), "v").await.unwrap();
+        restarted.client().put(format!("k{number}"), "v").await.unwrap();
     }
-    back.shutdown().await.unwrap();
+    restarted.shutdown().await.unwrap();
+
     // Restore everything except the marker to an earlier state, so that acknowledged log entries
     // are missing.
     fs::copy(data_dir.join("log/marker"), image.join("log/marker")).unwrap();
     fs::remove_dir_all(&data_dir).unwrap();
     fs::rename(&image, &data_dir).unwrap();
+
     let new = open(&data_dir).await;
     assert_ne!(new.id(), old_id, "it must not vote or acknowledge under its old id");
+
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));
     let (_, members) = nodes[0].client().members().await.unwrap();
@@ -142,8 +156,10 @@ async fn a_leader_whose_runtime_is_blocked_hands_over() {
     let healthy = cluster(dir.path(), &["a"]).await.remove(0);
     let token = healthy.client().join_token(Role::Manager).await.unwrap();
     let config = config(dir.path(), "b").join(token, [healthy.addr()]);
+
     let (leads, term) = tokio::sync::oneshot::channel();
     let (release, released) = std::sync::mpsc::channel();
+
     let blocked = std::thread::spawn(move || {
         block_on(async {
             let node = Node::start(config).await.unwrap();
@@ -152,6 +168,7 @@ async fn a_leader_whose_runtime_is_blocked_hands_over() {
             released.recv().unwrap()
         })
     });
+
     let term = term.await.unwrap();
     let leads_again = async || {
         let now = *healthy.leadership().borrow();
@@ -159,6 +176,7 @@ async fn a_leader_whose_runtime_is_blocked_hands_over() {
     };
     until("the other member leads", leads_again).await;
     healthy.client().put("k", "v").await.unwrap();
+
     release.send(()).unwrap();
     blocked.join().unwrap();
 }

@@ -34,10 +34,10 @@ async fn record(client: &Client, id: NodeId) -> Option<MemberRecord> {
 async fn recorded(client: &Client, node: &Node, addr: &str) {
     let host = addr.rsplit_once(':').unwrap().0;
     eventually("the address is recorded", async || {
-        let known = record(client, node.id()).await?;
+        let record = record(client, node.id()).await?;
         let chain = node.trust().credentials().chain;
         let is_named = chain.iter().any(|cert| has_alternative_name(cert, host));
-        (known.addr == addr && is_named).then_some(())
+        (record.addr == addr && is_named).then_some(())
     })
     .await;
     assert_eq!(node.client().info().await.unwrap().1.addr, addr);
@@ -159,22 +159,26 @@ async fn member_that_was_off_gets_the_new_data_key() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let Ok([a, b, c]) = <[Node; 3]>::try_from(nodes) else { panic!("three members") };
-    let place = c.data_dir().to_owned();
+    let data_dir = c.data_dir().to_owned();
     c.shutdown().await.unwrap();
+
     let client = a.client();
     for (node, wrong) in [(&a, "127.0.0.3:8"), (&b, "127.0.0.3:9")] {
-        let known = record(&client, node.id()).await.unwrap();
-        client.update_member(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
+        let record = record(&client, node.id()).await.unwrap();
+        client.update_member(MemberRecord { addr: wrong.into(), ..record }).await.unwrap();
     }
+
     client.autolock(true).await.unwrap();
     eventually("the data key is replaced", async || {
         client.lock_status().await.ok()?.settled.then_some(())
     })
     .await;
+
     let (token, _) = client.tokens().await.unwrap().remove(0);
-    let c = opened(&place, &Overrides::default()).await;
+    let c = opened(&data_dir, &Overrides::default()).await;
     eventually("the member can decrypt a token", async || c.client().token_text(&token).await.ok())
         .await;
+
     drop(client);
     shut_down([a, b, c]).await;
 }
@@ -187,12 +191,12 @@ async fn a_wrong_address_does_not_cut_a_member_off() {
     let Ok([a, b, c]) = <[Node; 3]>::try_from(nodes) else { panic!("three members") };
     let (right, wrong) = (b.addr().to_owned(), "127.0.0.3:9");
     let known = record(&a.client(), b.id()).await.unwrap();
-    let taken = MemberRecord { addr: a.addr().to_owned(), ..known.clone() };
-    a.client().update_member(taken).await.unwrap_err();
+    let conflicting_record = MemberRecord { addr: a.addr().to_owned(), ..known.clone() };
+    a.client().update_member(conflicting_record).await.unwrap_err();
     a.client().update_member(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
     recorded(&a.client(), &b, wrong).await;
-    let refused = a.client().remove_member(b.id(), false).await.unwrap_err().to_string();
-    assert!(refused.contains("responds and votes"), "{refused}");
+    let error = a.client().remove_member(b.id(), false).await.unwrap_err().to_string();
+    assert!(error.contains("responds and votes"), "{error}");
 
     // This member has to connect to the other one again, and then depends on it for a quorum.
     let place = c.data_dir().to_owned();
@@ -204,9 +208,9 @@ async fn a_wrong_address_does_not_cut_a_member_off() {
     assert_eq!(record(&c.client(), b.id()).await.unwrap().addr, wrong);
 
     // An address given at the start replaces the recorded one.
-    let place = b.data_dir().to_owned();
+    let data_dir = b.data_dir().to_owned();
     b.shutdown().await.unwrap();
-    let b = opened(&place, &Overrides::default().advertise_addr(right.clone())).await;
+    let b = opened(&data_dir, &Overrides::default().advertise_addr(right.clone())).await;
     recorded(&c.client(), &b, &right).await;
     end([b, c]).await;
 }

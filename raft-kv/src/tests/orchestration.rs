@@ -41,10 +41,10 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     let bad = Object { version: good.version, ..service("v2") };
     let stale = bad.clone();
     let bad = orchestrator.update(bad).await.unwrap();
-    let refused = orchestrator.update(stale).await.unwrap_err();
-    assert!(matches!(refused, Error::Rejected(Rejection::VersionConflict { .. })), "{refused}");
-    let made = (0..3).map(|slot| Change::CreateTask(task(slot), Some(2))).collect();
-    let (revision, _) = orchestrator.batch(made).await.unwrap();
+    let error = orchestrator.update(stale).await.unwrap_err();
+    assert!(matches!(error, Error::Rejected(Rejection::VersionConflict { .. })), "{error}");
+    let creations = (0..3).map(|slot| Change::CreateTask(task(slot), Some(2))).collect();
+    let (revision, _) = orchestrator.batch(creations).await.unwrap();
     let tasks = orchestrator.tasks(TaskBy::Service("web".into()), Page::all()).await.unwrap().items;
     assert!(tasks.len() == 3 && tasks.iter().all(|task| task.version == revision));
     let id = &tasks[0].id;
@@ -57,9 +57,10 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     );
 
     client.rollback("v1", None).await.unwrap();
-    let back = orchestrator.object_named("service", "web").await.unwrap().unwrap();
-    assert_eq!((back.spec.as_ref(), back.labels), (b"v1".as_slice(), service("v1").labels));
-    assert!(back.version > bad.version);
+    let restored_object = orchestrator.object_named("service", "web").await.unwrap().unwrap();
+    assert_eq!(restored_object.spec.as_ref(), b"v1".as_slice());
+    assert_eq!(restored_object.labels, service("v1").labels);
+    assert!(restored_object.version > bad.version);
     let by = |value: &str| ObjectBy::Label("tier".into(), value.into());
     assert_eq!(
         orchestrator.objects("service", by("v1"), Page::all()).await.unwrap().items.len(),
@@ -67,35 +68,42 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     );
     assert!(orchestrator.objects("service", by("v2"), Page::all()).await.unwrap().items.is_empty());
     let failed = orchestrator.task(id).await.unwrap().unwrap();
-    assert_eq!((failed.status.state, failed.node), (TaskState::Failed, Some(NodeId(5))));
+    assert_eq!(failed.status.state, TaskState::Failed);
+    assert_eq!(failed.node, Some(NodeId(5)));
 }
 
 async fn check_raw_writes_are_rejected(node: &Node) {
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
     let other =
         node.local().with_certificate(&ClientCertificate::new(identity, Default::default()));
+
     let all = RangeRequest::prefix(ORCHESTRATION_PREFIX);
     let before = other.range(all.clone()).await.unwrap().1;
     assert!(before.kvs.len() > 10);
     other.watch(WatchRequest::new(all.range.clone())).await.unwrap();
+
     let key = before.kvs[0].key.clone();
     let put = PutRequest { key: key.clone(), value: "x".into(), ..PutRequest::default() };
     let reserved = Error::Rejected(Rejection::ReservedPrefix);
     assert_eq!(other.put_with(put.clone()).await.unwrap_err(), reserved);
     let delete = DeleteRequest::key(key);
     assert_eq!(other.delete_with(delete.clone()).await.unwrap_err(), reserved);
+
     let inner = Txn { failure: vec![TxnOp::Put(put)], ..Txn::default() };
     let nested = Txn { success: vec![TxnOp::Txn(inner)], ..Txn::default() };
     assert_eq!(other.txn(nested).await.unwrap_err(), reserved);
+
     let part = DeleteRequest::prefix("_rk/t");
     assert_eq!(other.delete_with(part).await.unwrap_err(), reserved);
     assert_eq!(other.range(all).await.unwrap().1, before);
+
     let all = DeleteRequest::new(KeyRange::all());
     assert_eq!(
         other.delete_with(all).await.unwrap().1.deleted,
         before.count - 1,
         "the fence stays"
     );
+
     // A client of the etcd API needs no certificate.
     let anonymous = node.local().acting_as(crate::auth::Caller::Anonymous);
     assert_eq!(anonymous.put("_rk/t/1", "x").await.unwrap_err(), reserved);

@@ -108,6 +108,7 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let dir = tempfile::tempdir().unwrap();
     let first = Node::start(with_peers(config(dir.path(), "a"), &[])).await.unwrap();
     let client = first.client();
+
     let start = async |name, is_learner| {
         let config = with_peers(config(dir.path(), name), &[first.addr().to_owned()]);
         let (_, members) =
@@ -124,15 +125,19 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
         wait_for_leader(&node).await;
         node
     };
+
     let learner = start("b", true).await;
     retried(async || learner.client().put("key", "value").await).await;
+
     let voter = start("c", false).await;
     wait_for_voters(&client, 2).await;
+
     let (_, members) = client.members().await.unwrap();
     assert!(
         members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner),
         "{members:?}"
     );
+
     retried(async || client.promote_member(learner.id()).await).await;
     wait_for_voters(&client, 3).await;
     end([first, learner, voter]).await;

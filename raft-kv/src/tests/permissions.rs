@@ -50,6 +50,7 @@ async fn enable(client: &Client) {
             AuthChange::RoleGrant { role: name.into(), permission },
         ]
     };
+
     let users = [
         user("root", Some("r")),
         grant("root", "root"),
@@ -58,6 +59,7 @@ async fn enable(client: &Client) {
     ];
     let roles = [role("ra", "a/"), role("rb", "b/")].into_iter().flatten();
     let grants = [grant("alice", "ra"), grant("bob", "rb"), AuthChange::enable()];
+
     for change in users.into_iter().chain(roles).chain(grants) {
         client.change_auth(change).await.unwrap();
     }
@@ -85,6 +87,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let own = nodes[0].local();
+
     refused(own.authenticate("alice", "a").await, AuthRejection::NotEnabled);
     assert_eq!(
         own.caller(Some("rubbish"), None).unwrap(),
@@ -92,10 +95,12 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         "tokens are ignored before access control is enabled"
     );
     acting(&nodes[0], None, None).put("a/x", "0").await.unwrap();
+
     enable(&own).await;
     for (name, password) in [("alice", "b"), ("alice", ""), ("bob", ""), ("nobody", "a")] {
         refused(own.authenticate(name, password).await, AuthRejection::Failed);
     }
+
     for round in 0..3 {
         let (_, token) = nodes[round].local().authenticate("alice", "a").await.unwrap();
         for node in &nodes {
@@ -103,6 +108,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
             let alice = acting(node, Some(&token), None);
             alice.put("a/x", "1").await.unwrap();
             assert_eq!(value(&alice, "a/x").await.as_deref(), Some("1"));
+
             refused(alice.put("b/x", "1").await, AuthRejection::Denied);
             refused(alice.get("b/x").await, AuthRejection::Denied);
             refused(alice.query_auth(AuthQuery::Users).await, AuthRejection::Denied);
@@ -111,10 +117,12 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
             refused(alice.may_manage().await, AuthRejection::Denied);
             refused(alice.may_orchestrate().await, AuthRejection::Denied);
             refused(alice.may_watch(&KeyRange::key("b/x")), AuthRejection::Denied);
+
             alice.may_watch(&KeyRange::prefix("a/")).unwrap();
             node.local().may_manage().await.unwrap();
             alice.members().await.unwrap();
         }
+
         // Each round changes the password, which invalidates all tokens.
         let (name, password) = ("alice".into(), Some(hash_password("a").unwrap().into()));
         nodes[(round + 1) % 3]
@@ -133,10 +141,12 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
             assert!(expect.contains(&why), "{why}");
         }
     }
+
     for node in &nodes {
         let bob = certificate(node, IssuedFor::user("bob")).await;
         let stranger = certificate(node, IssuedFor::Anyone).await;
         let by = |certificate: &ClientCertificate| acting(node, None, Some(certificate));
+
         by(&bob).put("b/x", "1").await.unwrap();
         refused(by(&bob).put("a/x", "1").await, AuthRejection::Denied);
         refused(by(&stranger).put("a/x", "1").await, AuthRejection::NoUser);
@@ -145,10 +155,13 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         let (_, status) = by(&stranger).query_auth(AuthQuery::Status).await.unwrap();
         assert!(matches!(status, AuthQueryResponse::Status { enabled: true, .. }));
     }
+
     let forged = own.caller(Some("raftkv1.AAAA.AAAA"), None);
     refused(forged, AuthRejection::InvalidToken);
+
     own.change_auth(AuthChange::Disable).await.unwrap();
     acting(&nodes[0], None, None).put("a/x", "1").await.unwrap();
+
     shut_down(nodes).await;
 }
 
@@ -159,31 +172,38 @@ async fn only_administrators_can_administer_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     wait_for_leader(&node).await;
+
     let plain = new_client(&node, "root", IssuedFor::Anyone).await;
     let admin = new_client(&node, "admin", IssuedFor::Administrator).await;
+
     for client in [&plain, &admin] {
         client.put("k", "v").await.unwrap();
         client.members().await.unwrap();
         client.info().await.unwrap();
     }
+
     let root = [user("root", Some("r")), grant("root", "root"), AuthChange::enable()];
     for change in root.clone() {
         refused(plain.change_auth(change).await, AuthRejection::NotAdministrator);
     }
     refused(plain.join_token(Role::Manager).await, AuthRejection::NotAdministrator);
     refused(plain.remove_member(node.id(), true).await, AuthRejection::NotAdministrator);
+
     node.client().put("_rk/o/x/1", "v").await.unwrap();
     let tasks_and_state = DeleteRequest::prefix("_rk/");
     refused(plain.delete_with(tasks_and_state.clone()).await, AuthRejection::ReservedKeys);
     admin.delete_with(tasks_and_state).await.unwrap();
+
     admin.join_token(Role::Manager).await.unwrap();
     for change in root {
         admin.change_auth(change).await.unwrap();
     }
+
     refused(plain.get("k").await, AuthRejection::NoUser);
     refused(plain.join_token(Role::Manager).await, AuthRejection::NoUser);
     assert_eq!(value(&admin, "k").await.as_deref(), Some("v"));
     admin.change_auth(AuthChange::Disable).await.unwrap();
+
     // The rights come from the record of the node, so they survive a restart.
     node.shutdown().await.unwrap();
     let node = open(&dir.path().join("a")).await;
@@ -192,6 +212,7 @@ async fn only_administrators_can_administer_the_cluster() {
     })
     .await;
     refused(plain.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
+
     node.shutdown().await.unwrap();
 }
 
@@ -202,7 +223,8 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let own = node.local();
     eventually("the member leads", async || own.get("x").await.ok()).await;
-    // Its name is that of a user who does not exist yet.
+
+    // It is named after a user who does not exist yet.
     let stranger = new_client(&node, "bob", IssuedFor::Anyone).await;
     let unknown = own
         .issue_certificate("bob", Role::Client, IssuedFor::user("bob"), Default::default())
@@ -211,17 +233,21 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
         matches!(unknown, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))),
         "{unknown:?}"
     );
+
     stranger.put("a/x", "0").await.unwrap();
     let watch = |prefix: &str| WatchRequest::prefix(prefix.to_owned());
     let mut early = stranger.watch(watch("a/")).await.unwrap();
+
     let mut changes = own.auth_changes();
     changes.mark_unchanged();
     enable(&own).await;
     assert!(changes.has_changed().unwrap());
+
     // The watch was opened before access control was enabled. Now it must end.
     own.put("a/x", "1").await.unwrap();
     let next = tokio::time::timeout(Duration::from_secs(10), early.next()).await.unwrap();
     refused(next, AuthRejection::NoUser);
+
     let bob = new_client(&node, "tool", IssuedFor::user("bob")).await;
     let mut allowed = bob.watch(watch("b/")).await.unwrap();
     bob.put("b/x", "1").await.unwrap();
@@ -236,10 +262,12 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     refused(bob.get("a/x").await, AuthRejection::Denied);
     refused(stranger.put("b/x", "2").await, AuthRejection::NoUser);
     refused(bob.watch(watch("a/")).await.map(drop), AuthRejection::Denied);
+
     let request = NodeKey::generate().request().into();
     let admin = bob.issue_certificate("x", Role::Client, IssuedFor::Administrator, request).await;
     refused(admin, AuthRejection::Denied);
     assert_eq!(value(&own, "a/x").await.as_deref(), Some("1"), "a member may do everything");
+
     // The certificate of a deleted user does not act as the next one with the same name.
     for change in
         [AuthChange::UserDelete { name: "bob".into() }, user("bob", None), grant("bob", "rb")]
@@ -249,11 +277,13 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     refused(bob.get("b/x").await, AuthRejection::NoUser);
     let next = new_client(&node, "tool", IssuedFor::user("bob")).await;
     assert_eq!(value(&next, "b/x").await.as_deref(), Some("1"));
+
     // The role root makes an administrator while access control is enabled.
     let root = new_client(&node, "tool", IssuedFor::user("root")).await;
     root.change_auth(AuthChange::Disable).await.unwrap();
     refused(root.change_auth(AuthChange::enable()).await, AuthRejection::NotAdministrator);
     stranger.put("a/x", "2").await.unwrap();
+
     node.shutdown().await.unwrap();
 }
 
@@ -264,11 +294,13 @@ async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     wait_for_leader(&node).await;
+
     let by = |name: &str| {
         let identity = Identity { cluster: node.cluster(), node: NodeId(77), role: Role::Client };
         let certificate = ClientCertificate::of_client_ca(identity, name.into());
         acting(&node, None, Some(&certificate)).with_certificate(&certificate)
     };
+
     for name in ["alice", "root", ""] {
         by(name).put("b/x", "1").await.unwrap();
         by(name).members().await.unwrap();
@@ -278,10 +310,12 @@ async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
         let reserved = by(name).put("_rk/x", "1").await.unwrap_err();
         assert_eq!(reserved, Error::from(Rejection::ReservedPrefix));
     }
+
     enable(&node.client()).await;
     by("alice").put("a/x", "1").await.unwrap();
     assert_eq!(value(&by("alice"), "a/x").await.as_deref(), Some("1"));
     by("alice").members().await.unwrap();
+
     refused(by("alice").put("b/x", "1").await, AuthRejection::Denied);
     refused(by("alice").join_token(Role::Manager).await, AuthRejection::Denied);
     refused(by("nobody").get("a/x").await, AuthRejection::Denied);
@@ -289,6 +323,7 @@ async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
         refused(by(name).get("a/x").await, AuthRejection::NoUser);
         refused(by(name).may_manage().await, AuthRejection::NoUser);
     }
+
     node.shutdown().await.unwrap();
 }
 
@@ -298,17 +333,21 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let (one, two) = (nodes[0].local(), nodes[1].local());
+
     let alarm = (nodes[0].id(), AlarmKind::NoSpace);
     let (_, raised) = two.alarm(AlarmRequest::Activate(alarm.0, alarm.1)).await.unwrap();
     assert_eq!(raised, [alarm]);
     let full = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
     assert_eq!(one.put("k", "v").await.unwrap_err(), full);
+
     assert_eq!(one.alarm(AlarmRequest::List(Some(AlarmKind::Corrupt))).await.unwrap().1, []);
     assert_eq!(one.alarm(AlarmRequest::Deactivate(alarm.0, alarm.1)).await.unwrap().1, []);
     one.put("k", "v").await.unwrap();
+
     two.alarm(AlarmRequest::Activate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
     let corrupt = Error::from(Rejection::AlarmActive { kind: AlarmKind::Corrupt });
     assert_eq!(one.get("k").await.unwrap_err(), corrupt);
+
     let record = MemberRecord {
         id: nodes[1].id(),
         name: "renamed".into(),
@@ -317,6 +356,7 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
     };
     let (_, members) = one.update_member(record.clone()).await.unwrap();
     assert!(members.iter().any(|member| member.record == record), "{members:?}");
+
     two.alarm(AlarmRequest::Deactivate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
     assert_eq!(value(&one, "k").await.as_deref(), Some("v"));
     shut_down(nodes).await;
@@ -329,22 +369,27 @@ async fn long_lived_clients_continue_after_user_changes() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let own = nodes[0].local();
     enable(&own).await;
+
     let lease = own.grant_lease(Duration::from_secs(60)).await.unwrap();
     let bob = acting(&nodes[0], None, Some(&certificate(&nodes[0], IssuedFor::user("bob")).await));
+
     own.change_auth(AuthChange::RoleAdd { role: "later".into() }).await.unwrap();
     refused(bob.put("b/x", "1").await, AuthRejection::OldRevision);
     bob.keep_lease_alive(lease).await.unwrap();
     bob.refresh_caller().unwrap().put("b/x", "1").await.unwrap();
     refused(bob.refresh_caller().unwrap().put("a/x", "1").await, AuthRejection::Denied);
+
     own.change_auth(AuthChange::UserDelete { name: "bob".into() }).await.unwrap();
     refused(bob.keep_lease_alive(lease).await, AuthRejection::Denied);
     refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::Denied);
+
     // The caller is not the new user with the same name.
     for change in [user("bob", None), grant("bob", "rb")] {
         own.change_auth(change).await.unwrap();
     }
     refused(bob.keep_lease_alive(lease).await, AuthRejection::OldRevision);
     refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::OldRevision);
+
     shut_down(nodes).await;
 }
 

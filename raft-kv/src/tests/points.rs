@@ -58,6 +58,7 @@ async fn state(client: &Client) -> State {
 /// the number of parts, and the number of events of that revision.
 async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, usize, usize) {
     let (mut parts, mut events) = (0, 0);
+
     let mut take = |change: RevisionEvents| {
         for event in change.events {
             assert_eq!(event.kv.mod_revision, change.revision);
@@ -69,6 +70,7 @@ async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, u
             events += usize::from(change.revision >= last);
         }
     };
+
     loop {
         let batch = tokio::time::timeout(TIMEOUT, watch.next())
             .await
@@ -81,13 +83,14 @@ async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, u
                 false
             }
             WatchBatch::Changes(changes) => {
-                let done = changes.iter().any(|change| change.revision >= last);
+                let is_complete = changes.iter().any(|change| change.revision >= last);
                 changes.into_iter().for_each(&mut take);
-                done
+                is_complete
             }
             WatchBatch::Progress(revision) => revision >= last,
             WatchBatch::Compacted(_) => panic!("nothing was compacted"),
         };
+
         if done {
             return (state, parts, events);
         }

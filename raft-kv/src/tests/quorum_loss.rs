@@ -135,7 +135,9 @@ async fn one_survivor_recovers_the_cluster() {
     }
     stop.store(true, Ordering::Relaxed);
     let recovery = recovered(&at("a")).await;
-    assert_eq!((recovery.others.len(), recovery.epoch, recovery.old_id), (2, 1, old_id));
+    assert_eq!(recovery.others.len(), 2);
+    assert_eq!(recovery.epoch, 1);
+    assert_eq!(recovery.old_id, old_id);
     // In its first minute, the old members below would stop it.
     end([opened(&at("a")).await]).await;
     std::fs::remove_file(at("a").join("first-minute")).unwrap();
@@ -160,10 +162,10 @@ async fn one_survivor_recovers_the_cluster() {
 
     // A single old member has no quorum. It learns of the new epoch and stops.
     let alone = opened(&at("b")).await;
-    let ended = tokio::time::timeout(TIMEOUT, alone.stopped())
+    let error = tokio::time::timeout(TIMEOUT, alone.stopped())
         .await
         .expect("the member learns of the new epoch");
-    assert!(matches!(&ended, Error::Stopped(why) if why.contains("join again")), "{ended}");
+    assert!(matches!(&error, Error::Stopped(why) if why.contains("join again")), "{error}");
     let _ = alone.shutdown().await;
 
     // With empty directories, the old members can join again, even with the previous token.
@@ -192,10 +194,10 @@ async fn a_member_that_still_runs_stops_after_a_recovery() {
     end(nodes).await;
     recovered(&dir.path().join("a")).await;
     let survivor = opened(&dir.path().join("a")).await;
-    let ended = tokio::time::timeout(test_kit::LIMIT, running.stopped())
+    let error = tokio::time::timeout(test_kit::LIMIT, running.stopped())
         .await
         .expect("it learns of the new epoch");
-    assert!(matches!(&ended, Error::Stopped(why) if why.contains("join again")), "{ended}");
+    assert!(matches!(&error, Error::Stopped(why) if why.contains("join again")), "{error}");
     end([running, survivor]).await;
 }
 
@@ -204,26 +206,32 @@ async fn a_member_that_still_runs_stops_after_a_recovery() {
 async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Path; 2]) {
     // A member that is alone would ask the survivor, and learn that it was removed.
     let old: [Node; 2] = tokio::join!(opened(dirs[0]), opened(dirs[1])).into();
+
     let theirs = old[0].client().with_timeout(TIMEOUT);
     let (header, _) = theirs.put_with(put("theirs", "alone")).await.unwrap();
     assert!(header.revision < client.info().await.unwrap().0.revision);
+
     let (members, mine) = (theirs.members().await.unwrap().1, client.members().await.unwrap().1);
-    assert_eq!((members.len(), mine.len()), (3, 1));
+    assert_eq!(members.len(), 3);
+    assert_eq!(mine.len(), 1);
     for member in &mine {
         assert!(
             members.iter().all(|other| other.record.id != member.record.id),
             "no id exists in both epochs"
         );
     }
+
     for (node, dir) in old.iter().zip(dirs) {
         refused(addr, credentials_of(dir).unwrap().0, "removed").await;
         let new = credentials_of(&dirs[0].with_file_name("a")).unwrap().0;
         refused(node.addr(), new, "does not know this node").await;
     }
+
     assert_eq!(value(client, "theirs").await, None);
     assert_eq!(value(&theirs, "new").await, None);
     client.put("ours", "alone").await.unwrap();
     assert_eq!(value(&theirs, "ours").await, None);
+
     end(old).await;
 }
 
@@ -235,24 +243,31 @@ async fn a_cluster_can_be_recovered_twice() {
     nodes[0].client().put("k", "1").await.unwrap();
     let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
     drop((nodes.pop(), nodes.pop()));
+
     let first = recovered(&dir.path().join("a")).await;
     let one = opened(&dir.path().join("a")).await;
+
     let endpoints = [one.addr().to_owned()];
     let two = Node::join(config(dir.path(), "c"), &token, &endpoints).await.unwrap();
     wait_for_voters(&one.client(), 2).await;
+
     one.client().put("k", "2").await.unwrap();
     until("the new member has the value", async || {
         value(&two.client(), "k").await.as_deref() == Some("2")
     })
     .await;
     drop((one, two));
+
     // Recover the member that joined in the first recovery epoch, which starts the second one.
     let second = recovered(&dir.path().join("c")).await;
-    assert_eq!((second.epoch, second.others.len()), (2, 1));
+    assert_eq!(second.epoch, 2);
+    assert_eq!(second.others.len(), 1);
     assert_eq!(second.others[0].record.id, first.new_id);
+
     let last = opened(&dir.path().join("c")).await;
     let client = last.client().with_timeout(TIMEOUT);
     assert_eq!(value(&client, "k").await.as_deref(), Some("2"));
+
     for gone in ["a", "a/epoch-1", "b"] {
         refused(last.addr(), credentials_of(&dir.path().join(gone)).unwrap().0, "removed").await;
     }

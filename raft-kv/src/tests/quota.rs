@@ -30,18 +30,23 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
+
     assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
     one.put("key", "12345").await.unwrap();
+
     let set = two.set_quota(Some(10)).await.unwrap().1;
     assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
+
     // Wait until this member has applied the change, so that nothing else is in progress when
     // entries are counted.
     assert_eq!(usage(&one).await, set);
     let before = (committed(&one).await, one.info().await.unwrap().0.revision);
+
     let full = Error::from(Rejection::QuotaExceeded { live: 8, quota: 10 });
     let larger = PutRequest { value: "12345678".into(), ..put("key", "") };
     let txn =
         Txn { failure: vec![], success: vec![TxnOp::Put(larger.clone())], ..Default::default() };
+
     for client in [&one, &two] {
         for _ in 0..10 {
             assert_eq!(client.put("k2", "12").await.unwrap_err(), full);
@@ -49,9 +54,11 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
             assert_eq!(client.txn(txn.clone()).await.unwrap_err(), full);
         }
     }
+
     let after = (committed(&one).await, one.info().await.unwrap().0.revision);
     // There were 60 rejections. The cluster itself may have added a few entries in the meantime.
     assert!(after.0 - before.0 < 30 && after.1 == before.1, "{before:?} {after:?}");
+
     one.put("key", "54321").await.unwrap();
     // Space of a deleted key is available immediately, whichever member deleted it.
     for _ in 0..20 {
@@ -60,13 +67,19 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
         one.put("key", "7654321").await.unwrap();
         one.delete("key").await.unwrap();
     }
+
     two.set_quota(None).await.unwrap();
     one.put("key", "x".repeat(100)).await.unwrap();
     assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
+
     let (_, info) = two.info().await.unwrap();
-    assert_eq!((info.usage.bytes, info.usage.quota, info.disk_low), (103, None, vec![]));
-    let refused = one.set_quota(Some(0)).await.unwrap_err();
-    assert!(matches!(refused, Error::Rejected(Rejection::Invalid { .. })), "{refused}");
+    assert_eq!(info.usage.bytes, 103);
+    assert_eq!(info.usage.quota, None);
+    assert_eq!(info.disk_low, vec![]);
+
+    let error = one.set_quota(Some(0)).await.unwrap_err();
+    assert!(matches!(error, Error::Rejected(Rejection::Invalid { .. })), "{error}");
+
     shut_down(nodes).await;
 }
 
@@ -77,28 +90,35 @@ async fn concurrent_writes_never_exceed_the_quota() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     nodes[0].client().set_quota(Some(500)).await.unwrap();
+
     let ask = |n: usize| {
         let client = nodes[n % 2].client().with_timeout(Duration::from_secs(60));
         tokio::spawn(async move { client.put(format!("k{n:02}"), "1234567").await })
     };
-    let mut taken = 0;
+
+    let mut key_count = 0;
     for asked in (0..100).map(ask).collect::<Vec<_>>() {
         match asked.await.unwrap() {
-            Ok(_) => taken += 1,
+            Ok(_) => key_count += 1,
             Err(Error::Rejected(Rejection::QuotaExceeded { quota: 500, .. })) => {}
             Err(other) => panic!("{other}"),
         }
     }
+
     let used = usage(&nodes[1].client()).await;
-    assert_eq!((taken, used), (50, Usage { bytes: 500, keys: 50, quota: Some(500) }));
+    assert_eq!(key_count, 50);
+    assert_eq!(used, Usage { bytes: 500, keys: 50, quota: Some(500) });
+
     // A repeated request is not checked against the quota again.
     nodes[1].client().set_quota(Some(510)).await.unwrap();
     let once = IdempotencyKey { client: 7, seq: 1 };
     let client = nodes[0].client();
     let again = || client.txn_once(once, Txn::new().then([TxnOp::put("new", "7654321")]));
-    let done = again().await.unwrap();
+
+    let result = again().await.unwrap();
     nodes[1].client().set_quota(Some(1)).await.unwrap();
-    assert_eq!(again().await.unwrap().0.revision, done.0.revision);
+    assert_eq!(again().await.unwrap().0.revision, result.0.revision);
+
     shut_down(nodes).await;
 }
 
@@ -166,7 +186,7 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     let (one, two) = (first.client(), second.client());
     one.put("k", "v").await.unwrap();
     one.create_point("p", NewPoint::default()).await.unwrap();
-    let (ids, refused) = (
+    let (ids, error) = (
         [first.id(), second.id()],
         Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }),
     );
@@ -180,15 +200,15 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
             client.alarm(AlarmRequest::List(None)).await.unwrap().1,
             [(ids[1], AlarmKind::DiskLow)]
         );
-        assert_eq!(client.put("k", "w").await.unwrap_err(), refused);
-        assert_eq!(client.grant_lease(Duration::from_secs(60)).await.unwrap_err(), refused);
+        assert_eq!(client.put("k", "w").await.unwrap_err(), error);
+        assert_eq!(client.grant_lease(Duration::from_secs(60)).await.unwrap_err(), error);
         client.grant_session_lease(Duration::from_secs(60)).await.unwrap();
     }
     // Reads work, and so do requests that free space.
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
     let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
-    assert_eq!(one.preview_undo(UndoRequest::new(gone.0.revision)).await.unwrap_err(), refused);
-    assert_eq!(one.check_rollback("p", None, Default::default()).await.unwrap_err(), refused);
+    assert_eq!(one.preview_undo(UndoRequest::new(gone.0.revision)).await.unwrap_err(), error);
+    assert_eq!(one.check_rollback("p", None, Default::default()).await.unwrap_err(), error);
     one.compact(gone.0.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.
@@ -221,27 +241,32 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];
     let disks = [("a", 0), ("b", 0), ("c", 1)];
     let configs = disks.map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
+
     let [first, second, third] = cluster_of(configs).await.try_into().unwrap();
     let (one, place) =
         (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
+
     free[1].store(0, Ordering::Relaxed);
     short(&one, 1).await;
     third.shutdown().await.unwrap();
-    let refused = Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
+
+    let rejection = Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     let goes_on = async {
         while let Err(error) = one.put("k", "v").await {
-            assert_eq!(error, refused);
+            assert_eq!(error, rejection);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(90), goes_on)
         .await
         .expect("writes continue without the stopped member");
+
     // After a restart with low disk space, the member raises the alarm again.
     let full = tuning().disk_reserve_bytes(u64::MAX).free_space(FreeSpace::Custom(Arc::new(|| 0)));
     let third = Node::open(&place, Overrides::default(), full).await.unwrap();
     short(&one, 1).await;
-    assert_eq!(one.put("k", "w").await.unwrap_err(), refused);
+    assert_eq!(one.put("k", "w").await.unwrap_err(), rejection);
+
     shut_down([third, second, first]).await;
 }
 

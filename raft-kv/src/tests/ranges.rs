@@ -81,14 +81,16 @@ async fn a_stream_has_one_revision_and_bounded_chunks() {
             assert_eq!(chunk.header.revision, header.revision);
         }
         let last = chunks.last().unwrap().response.clone();
-        assert_eq!((last.count, last.more), (whole.count, false));
+        assert_eq!(last.count, whole.count);
+        assert!(!last.more);
         assert_eq!(keys(chunks), whole.kvs, "the stream shows the revision of its start");
 
         let limited = RangeRequest { limit: 25, keys_only: true, ..pods() };
         let (_, page) = client.range(limited.clone()).await.unwrap();
         let chunks = collect(client, limited, false).await;
         let last = chunks.last().unwrap().response.clone();
-        assert_eq!((last.more, last.count), (true, page.count));
+        assert!(last.more);
+        assert_eq!(last.count, page.count);
         assert_eq!(keys(chunks), page.kvs);
         for (request, expect) in [
             (RangeRequest { count_only: true, ..pods() }, page.count),
@@ -112,28 +114,33 @@ async fn a_stream_has_one_revision_and_bounded_chunks() {
 #[ignore = "slow"]
 async fn unsupported_and_compacted_streams_fail() {
     let (_dir, node, clients) = local_and_remote_clients("refused").await;
+
     for client in &clients {
         let sorted = RangeRequest { sort_order: SortOrder::Descend, ..pods() };
         let filtered = RangeRequest { min_mod_revision: 3, ..pods() };
         for request in [sorted, filtered] {
-            let refused = client.range_stream(request).await.err();
-            let field = matches!(&refused, Some(Error::Rejected(Rejection::Invalid { field, .. })) if field == "sort or filter");
-            assert!(field, "{refused:?}");
+            let error = client.range_stream(request).await.err();
+            let field = matches!(&error, Some(Error::Rejected(Rejection::Invalid { field, .. })) if field == "sort or filter");
+            assert!(field, "{error:?}");
         }
+
         let future = client.range_stream(RangeRequest { revision: 1 << 40, ..pods() }).await.err();
         assert!(
             matches!(future, Some(Error::Rejected(Rejection::FutureRevision { .. }))),
             "{future:?}"
         );
+
         let mut stream = client.range_stream(pods()).await.unwrap();
         let first = stream.next().await.unwrap().unwrap();
         client.put("other", "v").await.unwrap();
         client.compact(first.header.revision + 1, false).await.unwrap();
-        let ended = stream.next().await.err();
-        assert!(matches!(ended, Some(Error::Rejected(Rejection::Compacted { .. }))), "{ended:?}");
+        let error = stream.next().await.err();
+        assert!(matches!(error, Some(Error::Rejected(Rejection::Compacted { .. }))), "{error:?}");
+
         let old = client.range_stream(RangeRequest { revision: 1, ..pods() }).await.err();
         assert!(matches!(old, Some(Error::Rejected(Rejection::Compacted { .. }))), "{old:?}");
     }
+
     node.shutdown().await.unwrap();
 }
 
@@ -152,18 +159,19 @@ async fn a_stream_handles_growing_values() {
     for client in &clients {
         let request = RangeRequest::prefix("mixed/");
         let sorted = RangeRequest { sort_order: SortOrder::Descend, ..request.clone() };
-        let refused = client.range(sorted).await.err();
+        let error = client.range(sorted).await.err();
         assert!(
-            matches!(refused, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))),
-            "{refused:?}"
+            matches!(error, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))),
+            "{error:?}"
         );
 
-        let found = keys(collect(client, request.clone(), false).await);
+        let keys = keys(collect(client, request.clone(), false).await);
         let (_, page) = client.range(request.limit(229)).await.unwrap();
-        assert!(page.more && page.count == 230 && page.kvs == found[..229]);
-        let bytes: usize = found.iter().map(|kv| kv.value.len()).sum();
-        assert_eq!((found.len(), bytes), (230, 30 * LARGE + 200));
-        assert!(found.is_sorted_by(|a, b| a.key < b.key));
+        assert!(page.more && page.count == 230 && page.kvs == keys[..229]);
+        let bytes: usize = keys.iter().map(|kv| kv.value.len()).sum();
+        assert_eq!(keys.len(), 230);
+        assert_eq!(bytes, 30 * LARGE + 200);
+        assert!(keys.is_sorted_by(|a, b| a.key < b.key));
     }
     node.shutdown().await.unwrap();
 }
@@ -172,14 +180,17 @@ async fn a_stream_handles_growing_values() {
 #[ignore = "slow"]
 async fn pages_count_the_remaining_keys() {
     let (_dir, node, clients) = local_and_remote_clients("pages").await;
+
     for client in &clients {
         let (_, whole) = client.range(RangeRequest { keys_only: true, ..pods() }).await.unwrap();
         let mut request = RangeRequest { limit: 300, keys_only: true, ..pods() };
         let mut found = Vec::new();
+
         loop {
             let (header, page) = client.range(request.clone()).await.unwrap();
             assert_eq!(page.count + found.len() as i64, whole.count);
             found.extend(page.kvs);
+
             let newer = RangeRequest { count_only: true, ..pods() };
             let before = client.range(newer.clone()).await.unwrap().1.count;
             client.put(format!("pods/x{}", found.len()), "later").await.unwrap();
@@ -187,6 +198,7 @@ async fn pages_count_the_remaining_keys() {
             client.put("elsewhere", "later").await.unwrap();
             let after = client.range(newer).await.unwrap().1.count;
             assert!(after == before + 1 || after == before, "{before} {after}");
+
             if !page.more {
                 break;
             }
@@ -197,12 +209,14 @@ async fn pages_count_the_remaining_keys() {
             request.range = KeyRange::span(next, request.range.end.clone());
         }
         assert_eq!(found, whole.kvs);
+
         // With a filter, the count is that of all keys in the range.
         let filtered = RangeRequest { min_mod_revision: 1, keys_only: true, ..pods() };
         let (_, scanned) = client.range(filtered).await.unwrap();
         let (_, counted) = client.range(RangeRequest { count_only: true, ..pods() }).await.unwrap();
         assert_eq!(scanned.kvs.len() as i64, counted.count);
     }
+
     node.shutdown().await.unwrap();
 }
 
@@ -212,11 +226,13 @@ async fn all_members_have_the_same_checksum() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
+
     fill(&client).await;
     fill(&client).await;
     // This compacts one member immediately. The others may still have the old revisions.
     client.compact(30, true).await.unwrap();
     let revision = client.put("last", "v").await.unwrap();
+
     let mut found = Vec::new();
     for node in &nodes {
         let hash = eventually("the last write and the compaction are applied", async || {
@@ -226,9 +242,11 @@ async fn all_members_have_the_same_checksum() {
         found.push(hash.await);
     }
     assert!(found.iter().all(|hash| *hash == found[0]), "{found:?}");
+
     let (_, older) = client.hash_kv(revision - 1).await.unwrap();
     assert_ne!(older.hash, found[0].hash);
-    let refused = client.hash_kv(29).await.err();
-    assert!(matches!(refused, Some(Error::Rejected(Rejection::Compacted { .. }))), "{refused:?}");
+    let error = client.hash_kv(29).await.err();
+    assert!(matches!(error, Some(Error::Rejected(Rejection::Compacted { .. }))), "{error:?}");
+
     shut_down(nodes).await;
 }

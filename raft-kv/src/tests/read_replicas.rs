@@ -46,22 +46,28 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
     let voter = cluster(dir.path(), &["voter"]).await.remove(0);
     let replicas =
         [replica(&voter, dir.path(), "r1").await, replica(&voter, dir.path(), "r2").await];
+
     let local = || RangeRequest { serializable: true, ..RangeRequest::key("k") };
     for (number, replica) in replicas.iter().enumerate() {
         let client = replica.client();
+
         // The watch must not begin before the previous round.
         value(&client, "k").await;
         let mut watch = client.watch_prefix("k").await.unwrap();
+
         let revision = retried(async || voter.client().put("k", number.to_string()).await).await;
         assert_eq!(value(&client, "k").await, Some(number.to_string()));
         let event = watch.next().await.unwrap().unwrap();
         assert_eq!(event.kv.mod_revision, revision);
+
         retried(|| client.range(local())).await;
         client.put("through", "a replica").await.unwrap();
-        let refused = client.promote_member(replica.id()).await.unwrap_err();
-        assert!(refused.to_string().contains("never votes"), "{refused}");
+
+        let error = client.promote_member(replica.id()).await.unwrap_err();
+        assert!(error.to_string().contains("never votes"), "{error}");
     }
     voters_become(&voter.client(), &["voter"]).await;
+
     voter.shutdown().await.unwrap();
     let lagging =
         eventually("reads are rejected", async || replicas[0].client().range(local()).await.err());

@@ -72,13 +72,16 @@ async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
     let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
     fill(&node).await;
     let dir = temp_dir.path().join("a");
+
     let in_use = check_data_dir(&dir, None).unwrap_err().to_string();
     assert!(in_use.contains("another process uses it"), "{in_use}");
     node.shutdown().await.unwrap();
+
     let clean = check_data_dir(&dir, None).unwrap();
     assert!(!clean.is_damaged() && clean.unseen.is_empty(), "{clean:?}");
     let (log, state) = (clean.log.unwrap(), clean.state.clone().unwrap());
     assert!(log.whole && log.end.index >= state.applied.index && state.revision == 51, "{clean:?}");
+
     let all = files(&dir);
     for class in [
         "marker",
@@ -97,26 +100,30 @@ async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
         );
     }
     assert!(all.contains(&dir.join("node")) && all.contains(&dir.join("spare")));
+
     let ahead =
         |path: &&PathBuf| path.to_str().unwrap().contains("segment-") && **path != segment(&dir);
     // The content of the file that keeps etcd out is never read.
     for path in all.iter().filter(|path| !ahead(path) && **path != dir.join("member")) {
         // Only the written part of a segment matters: the header and at least the first records.
         let end = if path.to_str().unwrap().contains("segment-") { 400 } else { len(path) };
+
         for step in 0..8 {
             let at = (end - 1) * step / 7;
             flip(path, at, 2);
+
             let report = check_data_dir(&dir, None).unwrap();
             let name = path.display().to_string();
             let found = report
                 .problems
                 .iter()
                 .find(|problem| problem.file == name && problem.severity > Severity::Note);
-            let found = found.unwrap_or_else(|| panic!("{name} at {at}: {report:?}"));
-            assert!(found.offset.is_none_or(|offset| offset <= at), "{at}: {found}");
+            let problem = found.unwrap_or_else(|| panic!("{name} at {at}: {report:?}"));
+            assert!(problem.offset.is_none_or(|offset| offset <= at), "{at}: {problem}");
             flip(path, at, 2);
         }
     }
+
     assert_eq!(check_data_dir(&dir, None).unwrap(), clean, "the check changes nothing");
 }
 
@@ -153,33 +160,40 @@ async fn a_damaged_member_repairs_itself() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
+
     // This member created the cluster and has learned about the others only since.
     let mut member = nodes.remove(0);
     let dir = temp_dir.path().join("a");
+
     for (what, damage, keeps_id) in DAMAGES {
         nodes[0].client().put("last", what).await.unwrap();
         let id = member.id();
         member.shutdown().await.unwrap();
         assert!(!check_data_dir(&dir, None).unwrap().is_damaged(), "before {what}");
+
         damage(&dir);
-        let found = check_data_dir(&dir, None).unwrap();
-        assert!(found.is_damaged(), "{what}: {found:?}");
+        let report = check_data_dir(&dir, None).unwrap();
+        assert!(report.is_damaged(), "{what}: {report:?}");
+
         member = Node::open(&dir, Overrides::default(), tuning())
             .await
             .unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(member.id() == id, keeps_id, "{what}");
         assert_eq!(dir.join("damaged/report").exists(), dir.join("damaged").exists());
+
         wait_for_voters(&nodes[0].client(), 3).await;
         eventually("the member has caught up", async || {
-            let found = member.client().get("last").await.ok().flatten();
-            found.filter(|kv| kv.value == what)
+            let report = member.client().get("last").await.ok().flatten();
+            report.filter(|kv| kv.value == what)
         })
         .await;
     }
+
     let hash = |node: &Node| {
         let client = node.client();
         async move { client.hash_kv(0).await.unwrap().1 }
     };
+
     assert_eq!(hash(&member).await, hash(&nodes[0]).await);
     assert_eq!(value(&member.client(), "key-049").await, Some("v".repeat(200)));
 }
@@ -191,10 +205,12 @@ async fn the_data_of_a_single_member_is_never_deleted() {
     let node = Node::create(config(temp_dir.path(), "a")).await.unwrap();
     fill(&node).await;
     node.shutdown().await.unwrap();
+
     let dir = temp_dir.path().join("a");
     let current = named(&dir, "CURRENT");
-    let whole = fs::read(&current).unwrap();
+    let original = fs::read(&current).unwrap();
     fs::write(&current, "nonsense").unwrap();
+
     for _ in 0..2 {
         let StartError::Storage(failed) =
             Node::open(&dir, Overrides::default(), tuning()).await.unwrap_err()
@@ -206,7 +222,8 @@ async fn the_data_of_a_single_member_is_never_deleted() {
             "{failed}"
         );
     }
-    fs::write(&current, whole).unwrap();
+
+    fs::write(&current, original).unwrap();
     let node = open(&dir).await;
     wait_for_leader(&node).await;
     assert_eq!(value(&node.client(), "key-049").await, Some("v".repeat(200)));
@@ -218,27 +235,33 @@ async fn a_damaged_majority_waits_and_deletes_nothing() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
+
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
     shut_down(nodes.drain(1..)).await;
     let (b, c) = (temp_dir.path().join("b"), temp_dir.path().join("c"));
+
     let (broken, whole) = (named(&b, "CURRENT"), fs::read(named(&b, "CURRENT")).unwrap());
     fs::write(&broken, "nonsense").unwrap();
     fs::write(named(&c, "CURRENT"), "nonsense").unwrap();
     let before = (files(&b), files(&c));
+
     let opening = |dir: &Path| {
         let dir = dir.to_owned();
         async move { Node::open(&dir, Overrides::default(), tuning()).await }
     };
+
     let both = async { tokio::join!(opening(&b), opening(&c)) };
     assert!(
         tokio::time::timeout(Duration::from_secs(4), both).await.is_err(),
         "there is no quorum to admit them"
     );
     assert_eq!((files(&b), files(&c)), before);
-    // After one of them is repaired there is a quorum, and the other one recovers by itself.
+
+    // After one of them is repaired there is a quorum, and the other one recovers on its own.
     fs::write(&broken, whole).unwrap();
     let (b, c) = tokio::join!(opening(&b), opening(&c));
     let (b, c) = (b.unwrap(), c.unwrap());
+
     assert!(b.id() == ids[1] && c.id() != ids[2]);
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&c.client(), "key-049").await, Some("v".repeat(200)));
@@ -276,10 +299,13 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
+
     let quick = tuning().scrub_every(Duration::from_millis(300));
     let dir = temp_dir.path().join("c");
     nodes.pop().unwrap().shutdown().await.unwrap();
+
     let mut member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
+
     for (what, rot) in ROTS {
         until("all files were read twice and are undamaged", async || {
             member.scrub_status().rounds > 1
@@ -290,9 +316,11 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
             status.problems == 0 && status.bytes > 0 && status.ended.is_some(),
             "{what}: {status:?}"
         );
+
         let id = member.id();
         let why = noticed(&member, || rot(&dir)).await;
         assert!(why.contains("offset") && member.is_damaged(), "{what}: {why}");
+
         let request = RangeRequest { serializable: true, ..RangeRequest::prefix("key-001") };
         assert!(
             member.client().range(request).await.is_err(),
@@ -300,10 +328,12 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
         );
         assert!(member.shutdown().await.is_err());
         assert!(dir.join("damage").exists(), "the damage is recorded for the next start");
+
         member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
         assert!(member.id() != id && !dir.join("damage").exists(), "{what}");
         wait_for_voters(&nodes[0].client(), 3).await;
         assert_eq!(value(&member.client(), "key-049").await, Some("v".repeat(200)), "{what}");
+
         // Restart the member, so that its state is written to files again.
         member.shutdown().await.unwrap();
         member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
@@ -332,8 +362,8 @@ async fn a_backup_of_damaged_data_fails_and_stops_the_member() {
 
     // The only member follows the advice, with a copy of the file.
     flip(&table, 5000, 4);
-    let refused = Node::open(&dir, Overrides::default(), tuning()).await.err().unwrap();
-    assert!(refused.to_string().contains("delete the file `damage`"), "{refused}");
+    let error = Node::open(&dir, Overrides::default(), tuning()).await.err().unwrap();
+    assert!(error.to_string().contains("delete the file `damage`"), "{error}");
     fs::remove_file(dir.join("damage")).unwrap();
     let node = open(&dir).await;
     wait_for_leader(&node).await;
@@ -349,9 +379,11 @@ async fn a_member_recovers_while_clients_use_its_certificate() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
+
     let member = nodes.pop().unwrap();
     let (dir, id) = (temp_dir.path().join("c"), member.id());
     member.shutdown().await.unwrap();
+
     let (own, _) = credentials_of(&dir).unwrap();
     let asking: Vec<_> = nodes
         .iter()
@@ -366,11 +398,13 @@ async fn a_member_recovers_while_clients_use_its_certificate() {
             })
         })
         .collect();
+
     flip(&segment(&dir), 80, 1);
     let member = open(&dir).await;
     assert_ne!(member.id(), id);
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&member.client(), "key-049").await, Some("v".repeat(200)));
+
     for asking in asking {
         asking.await.unwrap();
     }

@@ -76,20 +76,25 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
     client.set_quota(Some(2 << 20)).await.unwrap();
+
     let add_points = async |numbers: std::ops::Range<u64>| {
         for number in numbers {
             client.put("k", vec![7; (1 << 20) - 1]).await.unwrap();
             client.create_point(&format!("p{number:02}"), NewPoint::default()).await.unwrap();
         }
     };
+
     let oldest = async || client.points().await.unwrap().1.points[0].name.clone();
     let fitting = MIN_POINT_BYTES >> 20;
+
     add_points(0..fitting).await;
     until("there is an alert", async || nodes[0].local().points_near_limit().is_some()).await;
     assert_eq!(oldest().await, "p00");
+
     // The newest point keeps nothing yet.
     add_points(fitting..fitting + 3).await;
     until("two points are removed", async || oldest().await == "p02").await;
+
     shut_down(nodes).await;
 }
 
@@ -108,8 +113,10 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
+
     client.set_quota(Some(QUOTA)).await.unwrap();
     client.create_point("point", NewPoint::default()).await.unwrap();
+
     // The history is compacted in whole revisions, so it can exceed its limit by one of them.
     let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
     let churn = async {
@@ -123,8 +130,10 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
             assert!(bytes_below(dir.path()) <= 2 * most_state + MIN_HISTORY_BYTES + (128 << 20));
         }
     };
+
     let plan = ArchivePlan::default().every(Duration::from_millis(200));
     client.archive(archive.path(), &plan, churn, |_| {}).await.unwrap();
+
     let stored = |view: &dyn StateView| {
         let pairs = Table::ALL.into_iter().flat_map(|table| view.scan(table, b"", None));
         pairs
@@ -133,6 +142,7 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     };
     let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
     until("the dead keys are removed", is_small).await;
+
     assert_eq!(client.rollback("point", None).await.unwrap().1.compared, 0);
     shut_down(nodes).await;
 }

@@ -49,7 +49,8 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     }
     let new = NewPoint::default().comment("before the mistake");
     let (_, point) = two.create_point("good", new).await.unwrap();
-    assert_eq!((point.name.as_str(), point.author.as_str()), ("good", "b"));
+    assert_eq!(point.name.as_str(), "good");
+    assert_eq!(point.author.as_str(), "b");
     let listed = three.points().await.unwrap().1;
     assert_eq!(listed.points, std::slice::from_ref(&point));
 
@@ -64,8 +65,8 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     for client in [&one, &two, &three] {
         let read = client.range(at(point.revision)).await.unwrap().1;
         assert_eq!(read.kvs[0].value, "old");
-        let refused = client.range(at(point.revision + 1)).await.unwrap_err();
-        assert!(matches!(refused, Error::Rejected(Rejection::Compacted { .. })), "{refused}");
+        let error = client.range(at(point.revision + 1)).await.unwrap_err();
+        assert!(matches!(error, Error::Rejected(Rejection::Compacted { .. })), "{error}");
     }
 
     let expected = [
@@ -79,17 +80,18 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
 
     let mut watch = three.watch(WatchRequest::prefix("")).await.unwrap();
     let (header, done) = two.rollback("good", prefix).await.unwrap();
-    assert_eq!((done.events, done.revision), (3, current + 1));
+    assert_eq!(done.events, 3);
+    assert_eq!(done.revision, current + 1);
     assert_eq!(header.revision, done.revision);
     let RevisionEvents { revision, events } = next(&mut watch).await;
-    let seen: Vec<_> = events.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
+    let events: Vec<_> = events.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
     let expected = [
         (EventKind::Put, "k/changed"),
         (EventKind::Delete, "k/created"),
         (EventKind::Put, "k/deleted"),
     ];
     assert_eq!(revision, done.revision);
-    assert_eq!(seen, expected.map(|(kind, key)| (kind, Bytes::from(key))));
+    assert_eq!(events, expected.map(|(kind, key)| (kind, Bytes::from(key))));
     for client in [&one, &two, &three] {
         assert_eq!(value(client, "k/changed").await.as_deref(), Some("old"));
         assert_eq!(value(client, "k/deleted").await.as_deref(), Some("old"));
@@ -98,7 +100,9 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     }
     // A rollback without differences changes nothing.
     let again = one.rollback("good", Some(Bytes::from_static(b"k/"))).await.unwrap().1;
-    assert_eq!((again.events, again.revision, again.undo), (0, done.revision, None));
+    assert_eq!(again.events, 0);
+    assert_eq!(again.revision, done.revision);
+    assert_eq!(again.undo, None);
 
     let undone = one.rollback(&done.undo.unwrap(), None).await.unwrap().1;
     assert_eq!(undone.events, 3);
@@ -126,11 +130,14 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let client = nodes[1].client();
     client.put("k", "v").await.unwrap();
+
     let schedule =
         PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
     client.set_point_schedule(schedule).await.unwrap();
+
     let soon = SystemTime::now() + Duration::from_millis(1500);
     client.create_point("short", NewPoint::default().expires(soon)).await.unwrap();
+
     let names = || async {
         let list = client.points().await.unwrap().1;
         list.points.into_iter().map(|point| point.name).collect::<Vec<_>>()
@@ -140,6 +147,7 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
         names.len() == 1 && names[0].starts_with("hourly-")
     })
     .await;
+
     client.remove_point_schedule("hourly").await.unwrap();
     assert_eq!(names().await.len(), 1, "the points of the schedule remain");
     assert_eq!(client.points().await.unwrap().1.schedules, []);

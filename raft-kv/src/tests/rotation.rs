@@ -105,37 +105,46 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
+
     let token = client.join_token(Role::Manager).await.unwrap();
     let load = start_load(&nodes).await;
+
     let mut old = client.ca_status().await.unwrap();
     let old_credentials: Vec<Credentials> =
         nodes.iter().map(|node| node.trust().credentials()).collect();
+
     let mut longest = Duration::ZERO;
     for round in 0..3 {
         let began = Instant::now();
         rotate(&client, 0, false).await;
         let new = settled(&client, &old).await;
         longest = longest.max(began.elapsed());
+
         assert_eq!(new.digests.len(), 1, "round {round}: only the new root is trusted");
         assert!(new.nodes.iter().all(|node| node.issuer == new.digests[0]), "{:?}", new.nodes);
         old = new;
     }
     eprintln!("the longest rotation took {longest:?}");
+
     load.go_on(21).await;
     load.stop(&nodes[0].client()).await.unwrap();
+
     // The members' former certificates are rejected.
     for credentials in old_credentials {
-        let refused = connect(&nodes[1], &credentials).await;
-        let refused = refused.map(drop).unwrap_err().to_string();
-        assert!(refused.contains("root"), "{refused}");
+        let result = connect(&nodes[1], &credentials).await;
+        let error = result.map(drop).unwrap_err().to_string();
+        assert!(error.contains("root"), "{error}");
     }
+
     // A token that pins the old root is rejected, and a new one is available.
     let endpoints = [nodes[0].addr().to_owned()];
-    let refused =
+    let error =
         Node::join(config(dir.path(), "d"), &token, &endpoints).await.map(drop).unwrap_err();
-    assert!(refused.to_string().contains("token"), "{refused}");
+    assert!(error.to_string().contains("token"), "{error}");
+
     let token = client.join_token(Role::Manager).await.unwrap();
     let joined = Node::join(config(dir.path(), "d"), &token, &endpoints).await.unwrap();
+
     joined.shutdown().await.unwrap();
     shut_down(nodes).await;
 }
@@ -147,28 +156,36 @@ async fn a_rotation_can_be_aborted() {
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
     let old = client.ca_status().await.unwrap();
+
     // One member is off, so that the rotation can't complete.
     let off = nodes.pop().unwrap();
     off.shutdown().await.unwrap();
     let load = start_load(&nodes).await;
+
     rotate(&client, 0, false).await;
     until("two members have new certificates", async || {
         client.ca_status().await.unwrap().pending.len() == 1
     })
     .await;
-    let refused =
+
+    let result =
         client.trust(CaRequest::Rotate { new: None, deadline: u64::MAX, stolen: false }).await;
-    assert!(refused.is_err());
+    assert!(result.is_err());
+
     client.trust(CaRequest::Abort).await.unwrap();
     until("the rotation is aborted", async || client.ca_status().await.unwrap().rotation.is_none())
         .await;
     let now = client.ca_status().await.unwrap();
     assert_eq!(now.digests, old.digests);
+
     load.stop(&nodes[0].client()).await.unwrap();
-    let back = open(&dir.path().join("c")).await;
-    eventually("the member is running again", async || value(&back.client(), "load/end").await)
-        .await;
-    nodes.push(back);
+    let restarted = open(&dir.path().join("c")).await;
+    eventually("the member is running again", async || {
+        value(&restarted.client(), "load/end").await
+    })
+    .await;
+    nodes.push(restarted);
+
     shut_down(nodes).await;
 }
 
@@ -208,8 +225,8 @@ async fn a_client_that_read_its_files_once_survives_three_rotations() {
     let new = settled(&own, &old).await;
     assert!(new.nodes.iter().any(|node| node.name == "static" && new.is_excluded(node)), "{new:?}");
     eventually("the client is rejected", async || {
-        let refused = write_through(&nodes[..1], &credentials).await.err()?;
-        refused.to_string().contains("root").then_some(())
+        let error = write_through(&nodes[..1], &credentials).await.err()?;
+        error.to_string().contains("root").then_some(())
     })
     .await;
     shut_down(nodes).await;
@@ -221,15 +238,18 @@ async fn a_member_that_missed_rotations_returns_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
+
     let off = nodes.pop().unwrap();
     let id = off.id();
     off.shutdown().await.unwrap();
+
     for _ in 0..2 {
         let old = client.ca_status().await.unwrap();
         rotate(&client, 1, false).await;
         settled(&client, &old).await;
     }
     client.put("k", "v").await.unwrap();
+
     nodes.push(open(&dir.path().join("c")).await);
     until("the member has a new certificate", async || {
         let now = client.ca_status().await.unwrap();
@@ -237,6 +257,7 @@ async fn a_member_that_missed_rotations_returns_by_itself() {
     })
     .await;
     eventually("the member has all keys", async || value(&nodes[2].client(), "k").await).await;
+
     shut_down(nodes).await;
 }
 
@@ -265,23 +286,28 @@ async fn a_cluster_with_expired_certificates_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let short = tuning().leaf_validity(Duration::from_secs(6));
     let nodes = cluster_with(dir.path(), &["a", "b", "c"], &short).await;
+
     let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
     let first: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
+
     let load = start_load(&nodes).await;
     until("all certificates are renewed", async || {
         nodes.iter().zip(&first).all(|(node, old)| node.trust().credentials().chain != old.chain)
     })
     .await;
     load.stop(&nodes[0].client()).await.unwrap();
+
     let last: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
     shut_down(nodes).await;
+
     until("all certificates have expired", async || {
         let now = std::time::SystemTime::now();
-        let ended =
+        let is_expired =
             |it: &Credentials| now > raft_kv_pki::certificate_validity(&it.chain[0]).unwrap().1;
-        last.iter().all(ended)
+        last.iter().all(is_expired)
     })
     .await;
+
     let mut nodes = Vec::new();
     for name in ["a", "b", "c"] {
         // A service may always give a token. No other member responds to the first one.
@@ -289,9 +315,11 @@ async fn a_cluster_with_expired_certificates_restarts() {
         let overrides = Overrides::default().readmission(readmission);
         nodes.push(Node::open(&dir.path().join(name), overrides, short.clone()).await.unwrap());
     }
+
     eventually("the cluster serves requests again", async || {
         nodes[2].client().put("k", "v").await.ok()
     })
     .await;
+
     shut_down(nodes).await;
 }

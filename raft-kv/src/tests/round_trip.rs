@@ -78,20 +78,24 @@ impl History {
     async fn begin(dir: &Path, key: Option<BackupKey>) -> Self {
         let node = cluster(dir, &["old"]).await.remove(0);
         let client = node.client();
+
         let mut now = Moment::default();
         for name in USERS {
             let password = Some(hash_password(name).unwrap().into());
             client.change_auth(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
             now.passwords.insert(name, name.into());
         }
+
         client
             .change_auth(AuthChange::UserGrant { name: "root".into(), role: "root".into() })
             .await
             .unwrap();
         client.change_auth(AuthChange::enable()).await.unwrap();
+
         let first = dir.join("first");
-        let refused = client.backup(&first, None, false).await.unwrap_err().to_string();
-        assert!(refused.contains("2 passwords"), "{refused}");
+        let error = client.backup(&first, None, false).await.unwrap_err().to_string();
+        assert!(error.contains("2 passwords"), "{error}");
+
         let mut history = Self { dir: dir.into(), key, node, archiver: None, now, moments: vec![] };
         history.toggle_archiver().await;
         history
@@ -114,12 +118,14 @@ impl History {
     async fn take(mut self, step: Step) -> Self {
         let (client, objects) = (self.node.client(), self.node.orchestrator());
         let value = format!("value {}", self.now.revision);
+
         let is_settled = async || {
             let status = client.ca_status().await.unwrap();
             client.lock_status().await.unwrap().settled
                 && status.rotation.is_none()
                 && !status.rotation_requested
         };
+
         match step {
             Step::Put(key) => drop(client.put(key.to_string(), value).await.unwrap()),
             Step::Delete(key) => drop(client.delete(key.to_string()).await.unwrap()),
@@ -185,6 +191,7 @@ impl History {
             }
             Step::ToggleArchiver => self.toggle_archiver().await,
         }
+
         // Users and leases change without a revision, so a moment lies between two writes.
         let client = self.node.client();
         self.now.revision = retried(async || client.put("mark", "begin").await).await;
@@ -192,6 +199,7 @@ impl History {
         self.moments.push(self.now.clone());
         self.now.revision = client.put("mark", "end").await.unwrap();
         self.now.keys = all(&client).await;
+
         self
     }
 }

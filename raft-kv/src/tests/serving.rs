@@ -10,6 +10,7 @@ use crate::{Error, Node, NotDone, PutRequest, RangeRequest, WatchBatch, WatchReq
 async fn every_member_of_a_cluster_serves_requests() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+
     for (number, node) in nodes.iter().enumerate() {
         let (header, _) = node.client().put_with(put(&format!("k{number}"), "v")).await.unwrap();
         assert_eq!(header.revision, 2 + number as i64);
@@ -17,6 +18,7 @@ async fn every_member_of_a_cluster_serves_requests() {
             assert_eq!(value(&other.client(), &format!("k{number}")).await.as_deref(), Some("v"));
         }
     }
+
     let mut watch = nodes[2]
         .client()
         .watch(WatchRequest { start_revision: 2, ..WatchRequest::prefix("k") })
@@ -29,6 +31,7 @@ async fn every_member_of_a_cluster_serves_requests() {
         };
         seen.extend(changes.iter().map(|change| change.revision));
     }
+
     assert_eq!(seen, [2, 3, 4]);
     shut_down(nodes).await;
 }
@@ -39,6 +42,7 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[1].client();
+
     let writer = tokio::spawn(async move {
         let (mut failed, mut longest) = (0, Duration::ZERO);
         for number in 0..200 {
@@ -48,18 +52,24 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
         }
         (failed, longest)
     });
+
     let leader = nodes[0].id();
     let gone = nodes.remove(0);
     assert_eq!(gone.leadership().borrow().leader, Some(leader));
     gone.shutdown().await.unwrap();
+
     let (failed, longest) = writer.await.unwrap();
     assert_eq!(failed, 0, "no write fails when the leader stops cleanly (longest {longest:?})");
-    let back = open(&dir.path().join("a")).await;
-    until("the member is running again", async || value(&back.client(), "w199").await.is_some())
-        .await;
+
+    let restarted = open(&dir.path().join("a")).await;
+    until("the member is running again", async || {
+        value(&restarted.client(), "w199").await.is_some()
+    })
+    .await;
     let request = RangeRequest { serializable: true, ..RangeRequest::prefix("w") };
-    assert_eq!(back.client().range(request).await.unwrap().1.count, 200);
-    back.shutdown().await.unwrap();
+    assert_eq!(restarted.client().range(request).await.unwrap().1.count, 200);
+
+    restarted.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -58,19 +58,23 @@ async fn an_interrupted_snapshot_resumes() {
     let slow = tuning().snapshot_rate(512 * 1024);
     let nodes = cluster_with(dir.path(), &["a"], &slow).await;
     fill(&nodes[0].client(), 64).await;
+
     let new = join(&nodes[0], config(dir.path(), "b")).await;
     let id = new.id();
+
     // The state has 4 MiB. A quarter arrives within two seconds, and the rest would take six more.
     let broken = eventually("a quarter has arrived", async || {
         sending(&nodes[0], id).await.filter(|transfer| transfer.percent() >= 25)
     })
     .await;
     assert!(broken.bytes >= 4 * 1024 * 1024, "{broken:?}");
+
     drop(new);
     let new = again(&dir.path().join("b"), &tuning()).await;
     wait_for_voters(&nodes[0].client(), 2).await;
     assert_eq!(value(&new.client(), "nothing").await, None);
     assert!(new.client().get("large0063").await.unwrap().is_some());
+
     let counts = nodes[0].local().local_snapshots().unwrap();
     assert!(counts.reused > 0, "received data is not sent again: {counts:?}");
     // The chunk in progress may be sent twice, and so may the small files of the database.
@@ -84,10 +88,12 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     let dir = tempfile::tempdir().unwrap();
     let tuning = short_log(1024 * 1024);
     let mut nodes = cluster_with(dir.path(), &["a", "b", "c", "d", "e"], &tuning).await;
+
     let client = nodes[0].client();
     make_leader(&client, &nodes[0]).await;
     let first = nodes[0].local();
     let made = || first.local_snapshots().unwrap().made;
+
     // The member is only a little behind: the log is kept for it, although it does not respond.
     let before = made();
     let late = nodes.pop().unwrap();
@@ -95,11 +101,13 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     for number in 0..10 {
         client.put(format!("little{number}"), "v").await.unwrap();
     }
+
     nodes.push(again(&dir.path().join("e"), &tuning).await);
     let back = nodes[4].client();
     eventually("the member has caught up", async || back.get("little9").await.ok().flatten()).await;
     drop(back);
     assert_eq!(made(), before, "no snapshot was needed");
+
     // The members are far behind: the log is not kept for members that do not respond.
     for _ in 0..2 {
         nodes.pop().unwrap().shutdown().await.unwrap();
@@ -108,6 +116,7 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     for number in 0..300 {
         client.put(format!("far{number}"), "v").await.unwrap();
     }
+
     // The log is kept for a while, but not beyond the limit.
     until("the log is truncated", async || {
         client.put("after", "v").await.unwrap();
@@ -115,9 +124,11 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
         info.log_first + 200 > info.applied
     })
     .await;
+
     let (before, term) = (made(), nodes[0].leadership().borrow().term);
     nodes.push(again(&dir.path().join("d"), &tuning).await);
     nodes.push(again(&dir.path().join("e"), &tuning).await);
+
     for node in &nodes[3..] {
         let client = node.client();
         eventually("the member has caught up", async || client.get("far299").await.ok().flatten())
@@ -127,6 +138,7 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
             "the member received a snapshot"
         );
     }
+
     // If the leader changed on a busy machine, the new one has made its own checkpoint.
     if nodes[0].leadership().borrow().term == term {
         assert_eq!(made(), before + 1, "both members received the same checkpoint");
@@ -138,8 +150,8 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
 async fn a_too_low_snapshot_rate_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "a").tuning(tuning().snapshot_rate(1000));
-    let refused = Node::create(config).await;
-    assert!(refused.unwrap_err().to_string().contains("too low"));
+    let result = Node::create(config).await;
+    assert!(result.unwrap_err().to_string().contains("too low"));
     assert!(!dir.path().join("a").exists());
 }
 
@@ -149,10 +161,12 @@ async fn a_snapshot_waits_for_free_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with(dir.path(), &["a"], &tuning()).await;
     fill(&nodes[0].client(), 64).await;
+
     let free = Arc::new(AtomicU64::new(3 << 20));
     let new =
         join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free))))
             .await;
+
     // The state has 4 MiB.
     let mut reconciler = AlertReconciler::new(nodes[0].local());
     until("an alert names the cause", async || {
@@ -161,8 +175,10 @@ async fn a_snapshot_waits_for_free_disk_space() {
         alerts.iter().any(|alert| alert.text.contains("cannot catch up: its disk has 3 MiB free"))
     })
     .await;
+
     assert_eq!(voters(&nodes[0].client()).await, 1);
     assert!(nodes[0].local().local_snapshots().unwrap().sent < 1 << 20, "no data was accepted");
+
     free.store(1 << 40, Ordering::Relaxed);
     wait_for_voters(&nodes[0].client(), 2).await;
     assert!(new.client().get("large0063").await.unwrap().is_some());

@@ -192,10 +192,11 @@ impl<L: LogView> Engine<L> {
 
     /// Forgets everything about removed members.
     pub(crate) fn forget_incarnations(&mut self) {
-        let known: BTreeSet<NodeId> = self.members.iter().map(|member| member.record.id).collect();
-        self.directory_check.announced.retain(|id, _| known.contains(id));
-        self.directory_check.promises.retain(|id, _| known.contains(id));
-        self.directory_check.proposed.retain(|id, _| known.contains(id));
+        let member_ids: BTreeSet<NodeId> =
+            self.members.iter().map(|member| member.record.id).collect();
+        self.directory_check.announced.retain(|id, _| member_ids.contains(id));
+        self.directory_check.promises.retain(|id, _| member_ids.contains(id));
+        self.directory_check.proposed.retain(|id, _| member_ids.contains(id));
     }
 
     fn mark_stale(&mut self, stale: StaleDirectory, out: &mut EngineOutput<L::Write>) {

@@ -102,9 +102,9 @@ impl LeaseTimers {
             return Ok(());
         }
 
-        let held = self.by_node.get(&node).copied().unwrap_or_default();
+        let node_bytes = self.by_node.get(&node).copied().unwrap_or_default();
         let free = max.saturating_sub(self.granted.len());
-        if held < free {
+        if node_bytes < free {
             Ok(())
         } else {
             Err(Error::NotDone(NotDone::limit_reached(LIMITED_LEASES)))
@@ -467,6 +467,7 @@ mod tests {
         const LEASES: LeaseId = 100_000;
         let all: Vec<_> = (1..=LEASES).map(|id| (id, if id <= 1_000 { 5 } else { 60 })).collect();
         let mut leases = leading(&all);
+
         // Nothing has expired: each call examines one lease, however many calls and renewals there
         // are.
         for round in 0..1_000 {
@@ -474,21 +475,24 @@ mod tests {
             assert_eq!(leases.expire(s(104)), NONE);
         }
         assert_eq!(looked_at(&leases), 1_000);
+
         // A thousand leases have expired: only those are examined, and one more at the end of a
         // call.
         let before = looked_at(&leases);
         let sizes = [(); 5].map(|()| leases.expire(s(105)).len());
         assert_eq!(sizes, [256, 256, 256, 232, 0]);
         assert_eq!(looked_at(&leases) - before, 1_000 + 2);
+
         // None of these expiries is applied yet: they cost nothing until they are proposed again.
         let before = looked_at(&leases);
         (0..1_000).for_each(|_| assert_eq!(leases.expire(s(106)), NONE));
         assert_eq!(looked_at(&leases) - before, 1_000);
         let again: usize = [(); 4].map(|()| leases.expire(s(110)).len()).iter().sum();
         assert_eq!(again, 1_000);
+
         // Once the expiries are applied, nothing is left of these leases.
-        let ended: Vec<_> = (1..=1_000).map(|id| LeaseChange::Ended { id }).collect();
-        leases.applied(&ended, 1, s(111));
+        let expiries: Vec<_> = (1..=1_000).map(|id| LeaseChange::Ended { id }).collect();
+        leases.applied(&expiries, 1, s(111));
         assert_eq!(leases.expire(s(150)), NONE);
         assert_eq!(leases.lookup(1, true, s(150)), LeaseLookup::NotFound);
     }
@@ -498,24 +502,30 @@ mod tests {
         let all: Vec<_> = (1..=100_000).map(|id| (id, 5)).collect();
         let mut leases = leading(&all);
         assert_eq!(leases.expire(s(105)).len(), limits::MAX_LEASES_PER_EXPIRY);
+
         leases.stop_leading();
         leases.start_leading(s(200));
         assert_eq!(leases.expire(s(205) - Duration::from_nanos(1)), NONE);
         assert_eq!(looked_at(&leases), 1);
+
         let calls = 100_000usize.div_ceil(limits::MAX_LEASES_PER_EXPIRY);
         let mut proposed = Vec::from_iter((0..calls).flat_map(|_| leases.expire(s(205))));
         assert_eq!(proposed.len(), MAX_EXPIRING, "the others wait until these are applied");
+
         leases.applied(&[LeaseChange::Ended { id: proposed.remove(0) }], 1, s(205));
         let next = leases.expire(s(205));
         assert_eq!(next.len(), 1);
         proposed.extend(next);
+
         let mut ended = 1;
         while let Some(id) = proposed.pop() {
             leases.applied(&[LeaseChange::Ended { id }], 1, s(205));
             ended += 1;
             proposed.extend(leases.expire(s(205)));
         }
-        assert_eq!((ended, leases.expire(s(205)).len()), (100_000, 0));
+
+        assert_eq!(ended, 100_000);
+        assert_eq!(leases.expire(s(205)).len(), 0);
     }
 
     #[test]
@@ -533,10 +543,10 @@ mod tests {
         );
         assert_eq!(leases.admit(Some(NodeId(2)), &grant, max), Ok(()));
         assert_eq!(leases.admit(None, &grant, max), Ok(()), "of a member itself");
-        let ended: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
-        leases.applied(&ended[..1], 1, s(0));
+        let expiries: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
+        leases.applied(&expiries[..1], 1, s(0));
         assert_eq!(leases.admit(Some(NodeId(1)), &grant, max), Ok(()));
-        leases.applied(&ended, 1, s(0));
+        leases.applied(&expiries, 1, s(0));
         assert!(leases.by_node.is_empty());
     }
 
@@ -545,6 +555,7 @@ mod tests {
         let mut leases = leading(&[(1, 5)]);
         leases.reset(&[granted(2, 5)], 1, s(104));
         assert_eq!(leases.lookup(1, false, s(104)), LeaseLookup::NotFound);
-        assert_eq!((leases.expire(s(108)), leases.expire(s(109))), (vec![], vec![2]));
+        assert_eq!(leases.expire(s(108)), vec![]);
+        assert_eq!(leases.expire(s(109)), vec![2]);
     }
 }

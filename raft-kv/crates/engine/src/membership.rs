@@ -15,8 +15,9 @@ use raft_kv_types::{ConfChange, Member, MemberRecord, MemberRole, NodeId};
 
 use crate::mutation;
 
-/// A voter that was not heard from for this long counts as not responding.
-pub const SILENCE: Duration = Duration::from_secs(2);
+/// A voter that has been silent for this long is considered unresponsive. The checks below see this
+/// as `recent_active` in the Raft status.
+pub const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 
 /// Checks `change` against the members and their state as the leader sees them.
 pub fn check(
@@ -51,7 +52,7 @@ fn check_promotion(member: &Member, status: &RaftStatus) -> Result<(), Rejection
     } else if member.role == MemberRole::Replica {
         "is a read replica, which never votes; remove it and let it join as a voter"
     } else if !caught_up(status, id) {
-        "has not caught up yet; wait for that"
+        "has not caught up yet; try again once it has"
     } else {
         return Ok(());
     };
@@ -82,8 +83,8 @@ fn check_record(
         }
     }
 
-    let known = members.iter().any(|member| member.record.id == record.id);
-    if known { Ok(()) } else { check_room(members, is_replica) }
+    let is_member = members.iter().any(|member| member.record.id == record.id);
+    if is_member { Ok(()) } else { check_room(members, is_replica) }
 }
 
 fn check_removal(
@@ -101,7 +102,7 @@ fn check_removal(
         return Err(Rejection::MemberRequired { id, why }.into());
     }
 
-    // The remaining voters must be a quorum of the new configuration.
+    // The voters that remain and respond must form a quorum of the new configuration.
     let active = others.iter().filter(|voter| **voter == me || is_active(status, **voter)).count();
     if active < others.len() / 2 + 1 {
         let why = format!(
@@ -127,16 +128,19 @@ fn is_active(status: &RaftStatus, id: NodeId) -> bool {
 /// Whether a learner has reached the commit index of one election timeout ago (thesis, §4.2.1). As
 /// a voter, it then delays a commit by no more than that time.
 ///
-/// The number of entries that it lacks would say little, because their sizes and the speeds of
-/// links differ by orders of magnitude.
+/// A threshold on the number of missing entries would not work, because entry sizes and link speeds
+/// vary by orders of magnitude.
 pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
     let Some(progress) = status.progress.get(&id) else { return false };
     let has_acknowledged = progress.matched > 0;
     progress.recent_active && has_acknowledged && progress.matched >= status.earlier_commit
 }
 
-/// The learners that have caught up, and wait for their promotion.
-pub fn to_promote(members: &[Member], status: &RaftStatus) -> impl Iterator<Item = NodeId> {
+/// Returns the learners that have caught up and can be promoted.
+pub fn promotable_learners(
+    members: &[Member],
+    status: &RaftStatus,
+) -> impl Iterator<Item = NodeId> {
     let is_due = |role| {
         role == MemberRole::Learner || (role == MemberRole::Replica && mutation!(PromoteReplica))
     };
@@ -214,13 +218,15 @@ mod tests {
                 let others: Vec<_> =
                     voters.iter().map(|voter| (*voter, alive.contains(voter), 9)).collect();
                 let change = ConfChange::Remove(NodeId(id));
-                let got = self::check(&change, &members(voters, learners), &status(9, &others), ME);
-                match (&got, expect) {
+                let result =
+                    self::check(&change, &members(voters, learners), &status(9, &others), ME);
+                match (&result, expect) {
                     (Ok(()), Ok(())) => {}
                     (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
-                    _ => panic!("{id} of {voters:?} with {alive:?}: {got:?}"),
+                    _ => panic!("{id} of {voters:?} with {alive:?}: {result:?}"),
                 }
             };
+
         check(3, &[1, 2, 3], &[], &[2, 3], Ok(()));
         check(3, &[1, 2, 3], &[], &[2], Ok(()));
         check(3, &[1, 2, 3], &[], &[3], Err("not a majority"));
@@ -241,21 +247,27 @@ mod tests {
             let status = status(1_000, &[(2, active, matched)]);
             let change = ConfChange::Promote(NodeId(2));
             assert_eq!(
-                to_promote(&all, &status).next(),
+                promotable_learners(&all, &status).next(),
                 expect.then_some(NodeId(2)),
                 "{active} {matched}"
             );
             assert_eq!(self::check(&change, &all, &status, ME).is_ok(), expect);
         };
+
         check(true, 1_000, true);
         check(true, 990, true);
         check(true, 989, false);
         check(true, 0, false);
         check(false, 1_000, false);
+
         let none = status(10, &[]);
-        assert_eq!(to_promote(&members(&[1], &[2]), &none).next(), None);
+        assert_eq!(promotable_learners(&members(&[1], &[2]), &none).next(), None);
         // A young log: a learner that has acknowledged nothing has not caught up.
-        assert_eq!(to_promote(&members(&[1], &[2]), &status(5, &[(2, true, 0)])).next(), None);
+        assert_eq!(
+            promotable_learners(&members(&[1], &[2]), &status(5, &[(2, true, 0)])).next(),
+            None
+        );
+
         let voter = self::check(&ConfChange::Promote(ME), &members(&[1], &[]), &none, ME);
         assert!(voter.unwrap_err().to_string().contains("already a voter"));
     }
@@ -269,28 +281,33 @@ mod tests {
                 addr: addr.into(),
                 ..Default::default()
             };
-            let got = self::check(
+            let result = self::check(
                 &ConfChange::AddLearner(record),
                 &members(&[1, 2], &[3]),
                 &status(1, &[]),
                 ME,
             );
-            let text = got.err().map(|error| error.to_string());
+            let text = result.err().map(|error| error.to_string());
             assert_eq!(text.is_some(), expect.is_some(), "{text:?}");
             assert!(text.unwrap_or_default().contains(expect.unwrap_or_default()));
         };
+
         check(4, "m4", "h4:1", None);
         check(4, "m3", "h4:1", Some("name"));
         check(4, "m4", "h1:1", Some("address"));
         // The same node again, after an interrupted join.
         check(3, "m3", "h3:1", None);
+
         let full: Vec<u64> = (1..=limits::MAX_MEMBERS as u64).collect();
-        let got = self::check(
+        let result = self::check(
             &ConfChange::AddLearner(record(99)),
             &members(&full, &[]),
             &status(1, &[]),
             ME,
         );
-        assert_eq!(got, Err(Rejection::TooManyMembers { max: limits::MAX_MEMBERS as u64 }.into()));
+        assert_eq!(
+            result,
+            Err(Rejection::TooManyMembers { max: limits::MAX_MEMBERS as u64 }.into())
+        );
     }
 }

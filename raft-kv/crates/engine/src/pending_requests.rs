@@ -412,6 +412,7 @@ mod tests {
             let mut attempts: Vec<RequestId> = Vec::new();
             let mut open: BTreeMap<u64, Term> = BTreeMap::new();
             let mut answer = |ticket: Ticket| assert!(answered.insert(ticket), "{ticket} is answered twice");
+
             for event in events {
                 match event {
                     Event::Add(deadline) => {
@@ -449,31 +450,34 @@ mod tests {
                         open.retain(|seq, attempt| *attempt != term || *seq > up_to);
                     }
                     Event::Skipped(term) => {
-                        let ended = pending.skipped(term);
+                        let finished = pending.skipped(term);
                         let before = open.len();
                         open.retain(|_, attempt| *attempt > term);
-                        assert_eq!(ended.len(), before - open.len());
-                        ended.into_iter().for_each(&mut answer);
+                        assert_eq!(finished.len(), before - open.len());
+                        finished.into_iter().for_each(&mut answer);
                     }
                     Event::Tick(now) => {
-                        let ended = pending.tick(Duration::from_secs(now), false);
-                        check_ended(&ended, &mut open, &pending);
-                        ended.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        let finished = pending.tick(Duration::from_secs(now), false);
+                        check_ended(&finished, &mut open, &pending);
+                        finished.into_iter().for_each(|(ticket, _)| answer(ticket));
                         assert!(pending.queue.len() <= pending.len(), "the queue holds requests that were removed");
                     }
                     Event::Stop => {
-                        let ended = pending.stop();
-                        check_ended(&ended, &mut open, &pending);
-                        ended.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        let finished = pending.stop();
+                        check_ended(&finished, &mut open, &pending);
+                        finished.into_iter().for_each(|(ticket, _)| answer(ticket));
                         assert!(pending.is_empty());
                     }
                 }
                 assert_eq!(pending.attempts.len(), open.len());
                 assert_eq!(pending.deadlines.len(), pending.len());
             }
+
             pending.stop().into_iter().for_each(|(ticket, _)| answer(ticket));
             assert_eq!(answered.len() as u64, asked);
-            assert_eq!((pending.bytes, pending.attempts.len(), pending.deadlines.len()), (0, 0, 0));
+            assert_eq!(pending.bytes, 0);
+            assert_eq!(pending.attempts.len(), 0);
+            assert_eq!(pending.deadlines.len(), 0);
         }
     }
 
@@ -520,7 +524,8 @@ mod tests {
         pending.term_applied(4);
         let second = attempt(&mut pending, 4);
         assert_ne!(first, second);
-        assert_eq!((pending.finish(&first), pending.finish(&second)), (None, Some(1)));
+        assert_eq!(pending.finish(&first), None);
+        assert_eq!(pending.finish(&second), Some(1));
     }
 
     #[test]
@@ -540,12 +545,14 @@ mod tests {
     fn only_closed_requests_are_retried() {
         let mut pending = PendingRequests::new(ME, BOOT);
         (1..=3).for_each(|ticket| pending.add(local_request(ticket, 50)).unwrap());
+
         let mut made = |second| {
             let (attempt, _) =
                 pending.next_attempt(Duration::from_secs(second), 3, usize::MAX).unwrap();
             request(attempt).seq
         };
         let [first, second, third] = [1, 2, 3].map(&mut made);
+
         let oldest = |pending: &PendingRequests, term, then| {
             pending.newest_before(term, Duration::from_secs(then))
         };
@@ -553,14 +560,19 @@ mod tests {
         assert_eq!(oldest(&pending, 3, 2), Some(second));
         assert_eq!(oldest(&pending, 3, 9), Some(third));
         assert_eq!(oldest(&pending, 4, 9), None, "attempts of another term are not closed");
+
         pending.closed(4, third);
         assert!(!pending.has_queued());
+
         pending.closed(3, second);
         let again = [attempt(&mut pending, 3), attempt(&mut pending, 3)].map(|request| request.seq);
         assert!(again[0] > third && again[1] > third);
+
         let of = |seq| RequestId { member: ME, boot: BOOT, seq };
-        assert_eq!((pending.finish(&of(first)), pending.finish(&of(second))), (None, None));
-        assert_eq!((pending.finish(&of(third)), pending.finish(&of(again[0]))), (Some(3), Some(1)));
+        assert_eq!(pending.finish(&of(first)), None);
+        assert_eq!(pending.finish(&of(second)), None);
+        assert_eq!(pending.finish(&of(third)), Some(3));
+        assert_eq!(pending.finish(&of(again[0])), Some(1));
     }
 
     #[test]

@@ -243,7 +243,7 @@ impl<L: LogView> Engine<L> {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
 
-        let is_new_leader = self.responders.time_as_leader(now) < membership::SILENCE;
+        let is_new_leader = self.responders.time_as_leader(now) < membership::UNRESPONSIVE_AFTER;
         match self.check_conf(change, self.status_with_recent_responses(now)) {
             // A new leader has not heard from every member yet.
             Err(Error::Rejected(Rejection::MemberRequired { .. })) if is_new_leader => {
@@ -474,7 +474,8 @@ mod tests {
             let command = command.clone();
             batcher.push(command.into(), 64);
         }
-        assert_eq!((batcher.entries.len(), batcher.batch.len()), (2, 0));
+        assert_eq!(batcher.entries.len(), 2);
+        assert_eq!(batcher.batch.len(), 0);
     }
 
     /// These requests are short, but each can make every member read megabytes.

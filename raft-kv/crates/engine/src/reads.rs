@@ -319,7 +319,8 @@ mod tests {
         assert_eq!(reads.ready(5), vec![IndexWaiter::Local(1)]);
         let second = reads.start(ME, ZERO).unwrap();
         reads.confirm(ME, second, 6);
-        assert_eq!((reads.ready(5), reads.ready(6)), (vec![], vec![IndexWaiter::Local(2)]));
+        assert_eq!(reads.ready(5), vec![]);
+        assert_eq!(reads.ready(6), vec![IndexWaiter::Local(2)]);
     }
 
     #[test]
@@ -332,7 +333,8 @@ mod tests {
         reads.add(remote(3));
         let away: Vec<_> =
             reads.leader_changed().into_iter().map(|(_, context)| context.counter).collect();
-        assert_eq!((away.len(), reads.len()), (2, 1), "{away:?}");
+        assert_eq!(away.len(), 2, "{away:?}");
+        assert_eq!(reads.len(), 1, "{away:?}");
         assert!(away.contains(&2) && away.contains(&3));
     }
 

@@ -161,11 +161,12 @@ impl<L: LogView> Engine<L> {
     }
 
     /// The status of Raft, in which a member is active if it has responded within
-    /// [`membership::SILENCE`].
+    /// [`membership::UNRESPONSIVE_AFTER`].
     pub(crate) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
         let mut status = self.core.status();
         for (id, progress) in &mut status.progress {
-            progress.recent_active |= self.responders.heard_within(now, *id, membership::SILENCE);
+            progress.recent_active |=
+                self.responders.heard_within(now, *id, membership::UNRESPONSIVE_AFTER);
         }
         status
     }
@@ -286,7 +287,7 @@ impl<L: LogView> Engine<L> {
     ) -> Result<(), StorageFailure> {
         let status = self.core.status();
         let needs_operator = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
-        let learner = membership::to_promote(&self.members, &status)
+        let learner = membership::promotable_learners(&self.members, &status)
             .find(|id| !needs_operator(*id) && self.may_get_vote(now, *id));
         let Some(id) = learner else { return Ok(()) };
 
@@ -395,7 +396,7 @@ impl<L: LogView> Engine<L> {
         let term = self.applied.term;
         let result = match outcome.result {
             Ok(CommandResponse::TooLarge) => Err(Error::Unknown(Unknown::ResponseTooLarge)),
-            Ok(answer) => Ok(NodeResponse::Applied { revision, term, answer }),
+            Ok(response) => Ok(NodeResponse::Applied { revision, term, answer: response }),
             Err(Rejection::BlockedByJob) => Err(Error::NotDone(NotDone::Blocked)),
             Err(rejection) => Err(Error::Rejected(rejection)),
         };

@@ -224,15 +224,16 @@ mod tests {
             let mut directory_check = directory_check(voters);
             directory_check.confirmed_by.extend(confirmed_by.iter().copied().map(NodeId));
             directory_check.leader_confirmed = leader;
-            let answers =
+            let responses =
                 [Duration::from_secs(1), Duration::from_secs(1) + REMAINING_RESPONSES_TIMEOUT].map(
                     |now| {
                         directory_check.settle(now, ME, &conf(voters));
                         !directory_check.is_passive()
                     },
                 );
-            assert_eq!(answers, expect, "{voters:?} {confirmed_by:?} {leader}");
+            assert_eq!(responses, expect, "{voters:?} {confirmed_by:?} {leader}");
         };
+
         check(&[1], &[], false, [true, true]);
         check(&[1, 2, 3], &[], false, [false, false]);
         check(&[1, 2, 3], &[2], false, [false, true]);

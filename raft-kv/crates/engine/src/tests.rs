@@ -74,10 +74,11 @@ impl TestCluster {
         let conf = ConfState { voters: voters.into(), learners: learners.into() };
         let meta = SnapshotMeta { index: all.len() as u64, term: 1, conf };
         let members = all.iter().map(|id| (*id, TestEngine::new(*id, &meta, kinds))).collect();
-        let answers = all.iter().map(|id| (*id, Vec::new())).collect();
+        let responses = all.iter().map(|id| (*id, Vec::new())).collect();
         let (frames, entries) = (Vec::new(), Vec::new());
         let (now, wakes) = (Duration::ZERO, BTreeMap::new());
-        let mut cluster = Self { now, members, frames, answers, entries, next_ticket: 1, wakes };
+        let mut cluster =
+            Self { now, members, frames, answers: responses, entries, next_ticket: 1, wakes };
         cluster.until(|cluster| cluster.leader().is_some());
         cluster
     }
@@ -256,9 +257,11 @@ impl TestEngine {
             tokens: Vec::new(),
             voters: 1,
         };
+
         let store = MemoryStore::default();
         StateMachine::create(&store, &genesis).unwrap();
         let mut applier = Applier::open(store, id, 70 + id.0).unwrap();
+
         let joined = (2..=meta.index).map(|index| {
             let kind = meta.conf.learners.iter().position(|id| id.0 == index).map(|at| kinds[at]);
             let change = ConfChange::add(record(NodeId(index)), kind);
@@ -267,8 +270,10 @@ impl TestEngine {
             CommittedEntry { index, term: 1, payload }
         });
         applier.entries(joined.collect()).unwrap();
+
         let start = applier.start().unwrap();
         assert_eq!(start.applied, *meta);
+
         let hard = HardState { term: 1, vote: NodeId(0), commit: meta.index };
         let log = MemLog::new(LogImage { hard, boundary: meta.clone(), entries: Vec::new() });
         let identity = EngineIdentity {
@@ -409,6 +414,7 @@ fn requests_are_batched_into_entries_of_limited_size() {
             assert_eq!(cluster.revision(id), 1 + count as i64);
         }
     };
+
     check(vec![10], 1);
     check(vec![10; limits::MAX_ENTRY_BATCH_REQUESTS], 1);
     check(vec![10; limits::MAX_ENTRY_BATCH_REQUESTS + 1], 2);
@@ -421,6 +427,7 @@ fn a_forged_or_oversized_request_has_no_effect() {
     let (mut cluster, leader, follower) = three_voters();
     let term = cluster.members[&leader].engine.leadership().term;
     let before = cluster.revision(leader);
+
     let request = RequestId { member: follower, boot: 70 + follower.0, seq: 1 << 40 };
     let expire = Command::LeaseExpire { ids: vec![1], term };
     let huge = PutRequest::new("k", Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]));
@@ -446,13 +453,16 @@ fn a_forged_or_oversized_request_has_no_effect() {
         PeerFrame::LeaseCall { request: other, id: -1, renew: true },
         PeerFrame::Transfer { to: Some(NodeId(99)) },
     ];
+
     for frame in frames {
         let inputs = vec![EngineInput::Frames(vec![(follower, frame.clone()), (leader, frame)])];
         cluster.process(leader, inputs);
         cluster.deliver();
     }
+
     cluster.tick();
-    assert_eq!((cluster.revision(leader), cluster.leader()), (before, Some(leader)));
+    assert_eq!(cluster.revision(leader), before);
+    assert_eq!(cluster.leader(), Some(leader));
     cluster.ask(follower, put("k", 1)).unwrap();
 }
 
@@ -461,14 +471,17 @@ fn a_clean_shutdown_of_the_leader_answers_every_request() {
     let (mut cluster, leader, follower) = three_voters();
     let tickets = cluster.request(leader, vec![put("a", 1), put("b", 1), NodeRequest::Barrier]);
     cluster.process(leader, vec![EngineInput::Stop]);
+
     let late = cluster.request(leader, vec![put("c", 1)])[0];
     assert_eq!(cluster.response(leader, late), Some(Err(Error::NotDone(NotDone::ShuttingDown))));
+
     let other = cluster.request(follower, vec![put("d", 1)])[0];
     cluster.deliver();
     cluster.until(|cluster| {
         cluster.response(follower, other).is_some()
             && cluster.leader().is_some_and(|now| now != leader)
     });
+
     assert!(cluster.response(follower, other).unwrap().is_ok());
     for ticket in tickets {
         assert!(
@@ -511,6 +524,7 @@ fn commit_announcement() -> (bool, usize) {
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     cluster.deliver_now();
     let answered = cluster.response(follower, ticket).is_some();
+
     let mut appends = 0;
     for round in 0..10 {
         let ticket = cluster.request(leader, vec![put("k", round)])[0];
@@ -520,6 +534,7 @@ fn commit_announcement() -> (bool, usize) {
         });
         assert!(cluster.response(leader, ticket).is_some());
     }
+
     let behind = |cluster: &TestCluster| cluster.revision(leader) - cluster.revision(follower);
     assert_eq!(behind(&cluster), 1, "the next entries carry the commit index");
     cluster.deliver();
@@ -545,7 +560,8 @@ fn a_slow_request_is_done_once() {
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     cluster.deliver();
     cluster.run_for(Duration::from_secs(3));
-    assert_eq!((cluster.response(follower, ticket), cluster.revision(leader)), (None, before + 1));
+    assert_eq!(cluster.response(follower, ticket), None);
+    assert_eq!(cluster.revision(leader), before + 1);
     cluster.resume_apply(follower);
     cluster.wait_for(follower, ticket).unwrap();
     (0..20).for_each(|_| cluster.tick());
@@ -642,6 +658,7 @@ fn a_second_snapshot_may_arrive_before_the_first_is_installed() {
     let meta = |index| SnapshotMeta { index, term: 2, conf: conf.clone() };
     let mut member =
         TestEngine::new(NodeId(2), &SnapshotMeta { index: 2, term: 1, conf: conf.clone() }, &[]);
+
     let snapshot = |index| {
         let message = PeerMessage::snapshot(NodeId(1), NodeId(2), 2, &meta(index));
         EngineInput::Frames(vec![(NodeId(1), PeerFrame::Raft(message))])
@@ -655,11 +672,13 @@ fn a_second_snapshot_may_arrive_before_the_first_is_installed() {
             ..Default::default()
         }))
     };
+
     for index in [100, 200] {
         let effects = process(snapshot(index));
         assert_eq!(effects.apply, vec![ApplyWork::Install(meta(index))]);
         assert!(effects.writes.is_empty(), "the log continues only after the state is installed");
     }
+
     for _ in [100, 200] {
         assert!(process(EngineInput::Tick).writes.is_empty());
     }
@@ -680,6 +699,7 @@ fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) 
         TrustChange::KeySettle { id: 2 },
     ];
     let leader = cluster.leader().unwrap();
+
     for change in changes {
         let is_truncated = |member: &TestEngine| member.engine.core.log().first_index() > 4;
         assert!(
@@ -800,12 +820,14 @@ fn a_restarted_member_learns_the_voters_from_any_response() {
     let (mut cluster, leader, follower) = three_voters();
     let late = NodeId(6 - leader.0 - follower.0);
     let engine = &mut cluster.members.get_mut(&late).unwrap().engine;
+
     let old = ConfState { voters: vec![late, NodeId(9)], ..ConfState::default() };
     let incarnation = raft_kv_types::Incarnation { number: 2, boot: 1 };
     engine.directory_check =
         crate::stale_directory_check::StaleDirectoryCheck::new(late, incarnation, &old);
     engine.applied = SnapshotMeta { index: 1, term: 1, conf: old };
     cluster.members.remove(&leader);
+
     cluster.process(
         follower,
         vec![EngineInput::Frames(vec![(
@@ -814,6 +836,7 @@ fn a_restarted_member_learns_the_voters_from_any_response() {
         )])],
     );
     cluster.deliver_if(|_, frame| matches!(frame, PeerFrame::IncarnationReply { .. }));
+
     let check = &mut cluster.members.get_mut(&late).unwrap().engine.directory_check;
     check.settle(cluster.now + Duration::from_secs(2), late, &ConfState::default());
     assert!(!check.is_passive());
@@ -865,6 +888,7 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
         ..LogRetention::default()
     };
     cluster.members.get_mut(&leader).unwrap().engine.flushes.retention = log_retention;
+
     let write = |cluster: &mut TestCluster, count: usize, len: usize| {
         for _ in 0..count {
             cluster.request(leader, vec![put("k", len)]);
@@ -877,6 +901,7 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
         let (member, log) = (&cluster.members[&leader], cluster.members[&leader].engine.core.log());
         (log.first_index(), member.applier.applied().index + 1 - log.first_index())
     };
+
     let has = cluster.members[&late].engine.core.log().last_index();
     write(&mut cluster, 30, 1);
     assert!(
@@ -890,10 +915,12 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
         "the follower is too far behind: {:?}",
         kept(&cluster)
     );
+
     // The limit in bytes applies to large entries.
     cluster.members.get_mut(&leader).unwrap().engine.flushes.retention.keep_at_most_bytes = 100_000;
     write(&mut cluster, 30, 10_000);
     assert!((8..=10).contains(&kept(&cluster).1), "ten entries fit: {:?}", kept(&cluster));
+
     // The follower is gone: entries are kept only for followers that lag slightly.
     cluster.members.get_mut(&leader).unwrap().engine.flushes.retention = log_retention;
     cluster.members.remove(&late);
@@ -901,6 +928,7 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     (0..300).for_each(|_| cluster.tick());
     write(&mut cluster, 30, 1);
     assert!((5..9).contains(&kept(&cluster).1), "no follower needs more: {:?}", kept(&cluster));
+
     // Their size follows the quota, but is at least 8 MiB.
     cluster.members.get_mut(&leader).unwrap().engine.flushes.retention.keep_for_followers = 50;
     cluster.request(leader, vec![Command::Quota { bytes: Some(2_000_000) }.into()]);
@@ -933,6 +961,7 @@ fn ticks_that_can_be_delayed_cause_nothing() {
     let mut cluster = TestCluster::new(3);
     (0..40).for_each(|_| cluster.tick());
     let follower = cluster.follower();
+
     let (mut delayed, mut on_time) = (0, 0);
     for _ in 0..40 {
         cluster.now += limits::TICK;
@@ -945,7 +974,9 @@ fn ticks_that_can_be_delayed_cause_nothing() {
         }
         cluster.deliver();
     }
+
     assert_eq!((delayed, on_time), (100, 20), "only the leader acts, at every second tick");
+
     // Without heartbeats, the follower checks the leader as early as ever.
     let together = |cluster: &TestCluster| cluster.members[&follower].engine.ticks_together();
     while together(&cluster) > 1 {
@@ -954,6 +985,7 @@ fn ticks_that_can_be_delayed_cause_nothing() {
     assert!(!cluster.members[&follower].engine.core.is_cut_off());
     cluster.process(follower, vec![EngineInput::Tick]);
     assert!(cluster.members[&follower].engine.core.is_cut_off());
+
     let leader = cluster.leader().unwrap();
     cluster.request(leader, vec![put("k", 1)]);
     assert_eq!(cluster.members[&leader].engine.ticks_together(), 1, "a request can time out");

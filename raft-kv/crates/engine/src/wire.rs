@@ -243,6 +243,7 @@ mod tests {
         let context = ReadContext { node: one, boot: 2, counter: 3 };
         let conf = ConfState { voters: vec![one], learners: vec![two] };
         let status = LeaseStatus { id: 1, keys: vec!["k".into()], ..Default::default() };
+
         let conf_of = |change| ConfProposal { change, request: Some(request) };
         let declined = |why| PeerFrame::Declined { requests: vec![request; 2], why };
         vec![

@@ -52,6 +52,7 @@ mod tests {
             members: members.clone(),
             keys: raft_kv_pki::Keyring::generate().handed(),
         };
+
         let replies = [
             Response::Range(RangeResponse::default()),
             Response::Command(CommandResponse::Members(members.clone())),

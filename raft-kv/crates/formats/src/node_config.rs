@@ -107,8 +107,8 @@ impl NodeConfig {
     pub fn others(&self, given: &[String]) -> Vec<String> {
         let is_other =
             |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
-        let known = self.members.iter().filter(is_other).map(|(_, addr)| addr);
-        given.iter().chain(known).cloned().collect()
+        let recorded = self.members.iter().filter(is_other).map(|(_, addr)| addr);
+        given.iter().chain(recorded).cloned().collect()
     }
 
     fn recorded_addr(&self) -> Option<&String> {

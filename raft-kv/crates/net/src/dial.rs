@@ -437,8 +437,8 @@ impl MemberConnection {
 
         // Prefer a manager's rejection to a failed handshake, because it says more.
         let rejections = errors.into_iter().filter(|error| matches!(error, Error::Rejected(_)));
-        let refused = rejections.min_by_key(Error::is_transient);
-        Err(refused.unwrap_or_else(|| unreachable(why)))
+        let rejection = rejections.min_by_key(Error::is_transient);
+        Err(rejection.unwrap_or_else(|| unreachable(why)))
     }
 
     /// Connects to the first address of `endpoint` that admits this client.

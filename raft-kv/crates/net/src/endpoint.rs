@@ -553,8 +553,8 @@ impl ConnectionAcceptor {
         role: Option<Role>,
     ) -> Option<ConnectionSlot> {
         let Some(role) = role else {
-            let place = self.joining.try_take(source_of(from), 1, false)?;
-            return Some(ConnectionSlot::Joining { _place: place });
+            let permit = self.joining.try_take(source_of(from), 1, false)?;
+            return Some(ConnectionSlot::Joining { _place: permit });
         };
         if matches!(purpose, ConnectionPurpose::Peer | ConnectionPurpose::Bulk) {
             return Some(ConnectionSlot::Replication);

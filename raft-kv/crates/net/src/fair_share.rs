@@ -120,8 +120,8 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
     /// Whether the caller holds so much that it will soon be refused.
     pub fn is_running_out(&self) -> bool {
         let used = self.budget.used.lock();
-        let held = used.by_caller.get(&self.caller).copied().unwrap_or(0);
-        held > used.free(self.budget.limit(self.privileged)) / 3 * 2
+        let used_by_caller = used.by_caller.get(&self.caller).copied().unwrap_or(0);
+        used_by_caller > used.free(self.budget.limit(self.privileged)) / 3 * 2
     }
 
     /// Changes the size of this share. Returns false and changes nothing if the caller would then
@@ -143,11 +143,11 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         let free = used.free(limit);
 
         let entry = used.by_caller.entry(self.caller);
-        let held = if let Entry::Occupied(held) = &entry { *held.get() } else { 0 };
+        let used_by_caller = if let Entry::Occupied(held) = &entry { *held.get() } else { 0 };
         let new_total = (used.total - self.amount).saturating_add(amount);
 
         if amount > self.amount {
-            let is_fair = held.saturating_add(amount - self.amount) <= part(free);
+            let is_fair = used_by_caller.saturating_add(amount - self.amount) <= part(free);
             if !is_fair || !used.loan.grow_to(new_total.saturating_sub(limit)) {
                 return false;
             }
@@ -157,12 +157,12 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         }
 
         used.total = new_total;
-        match (entry, held - self.amount + amount) {
-            (Entry::Occupied(held), 0) => {
-                held.remove();
+        match (entry, used_by_caller - self.amount + amount) {
+            (Entry::Occupied(used_by_caller), 0) => {
+                used_by_caller.remove();
             }
-            (entry, held) => {
-                entry.insert_entry(held);
+            (entry, used_by_caller) => {
+                entry.insert_entry(used_by_caller);
             }
         }
         self.amount = amount;
@@ -393,7 +393,8 @@ mod tests {
         let mut one = budget.try_take(1, 10, false).unwrap();
         assert!(one.resize(50), "half of the budget");
         assert!(!one.resize(51) && budget.try_take(1, 1, false).is_none());
-        assert_eq!((one.amount(), budget.used()), (50, 50));
+        assert_eq!(one.amount(), 50);
+        assert_eq!(budget.used(), 50);
         let other = budget.try_take(2, 50, false).unwrap();
         assert!(one.resize(5), "less is always possible");
         drop(other);

@@ -194,7 +194,8 @@ mod tests {
     fn a_share_borrows_the_spare_memory_but_not_the_shares_of_others() {
         let pool = pool();
         let streams = exhaust(&pool.streams);
-        assert_eq!((pool.streams.used(), pool.borrowed()), (14 * MIB + 64 * MIB, 64 * MIB));
+        assert_eq!(pool.streams.used(), 14 * MIB + 64 * MIB);
+        assert_eq!(pool.borrowed(), 64 * MIB);
         assert_eq!(exhaust(&pool.requests).len(), 14);
 
         drop(streams);
@@ -217,7 +218,8 @@ mod tests {
         let queue = &pool.large_responses;
         let take_all = |node| from_fn(move || queue.try_turn(Some(NodeId(node)), MIB));
         let mut held = Vec::from_iter((1..10).flat_map(take_all));
-        assert_eq!((queue.used(), pool.borrowed()), (16 * MIB + 32 * MIB, 32 * MIB));
+        assert_eq!(queue.used(), 16 * MIB + 32 * MIB);
+        assert_eq!(pool.borrowed(), 32 * MIB);
 
         let mut waiting = Box::pin(queue.turn(None, MIB));
         let timeout = std::time::Duration::from_secs(1);
@@ -227,6 +229,7 @@ mod tests {
         held.clear();
         drop(waiting.await);
         assert!(!pool.has_waiting_responses());
-        assert_eq!((queue.used(), pool.borrowed()), (0, 0));
+        assert_eq!(queue.used(), 0);
+        assert_eq!(pool.borrowed(), 0);
     }
 }

@@ -311,6 +311,7 @@ mod tests {
             std::fs::write(temp_dir.path().join(name), pem).unwrap();
             temp_dir.path().join(name)
         };
+
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca = CertifiedIssuer::self_signed(
@@ -318,11 +319,13 @@ mod tests {
             KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
         )
         .unwrap();
+
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = CertificateParams::new(Vec::from_iter(hosts.iter().map(ToString::to_string)))
             .unwrap()
             .signed_by(&key, &ca)
             .unwrap();
+
         let files = KeyPairFiles {
             cert: write("cert", cert.pem()),
             key: write("key", key.serialize_pem()),

@@ -217,23 +217,31 @@ mod tests {
         runtime.block_on(async {
             let all = Arc::new(SnapshotTransfers::default());
             let (out, arriving) = (all.send(NodeId(2)), all.receive(NodeId(3)));
+
             out.set_total(1000);
             out.add_reused(200);
             out.add_transferred(300);
             arriving.add_transferred(7);
+
             let counts = all.counts();
             let status = &counts.sending[0];
-            assert_eq!(
-                (status.member, status.bytes, status.done, status.percent()),
-                (NodeId(2), 1000, 500, 50)
-            );
+            assert_eq!(status.member, NodeId(2));
+            assert_eq!(status.bytes, 1000);
+            assert_eq!(status.done, 500);
+            assert_eq!(status.percent(), 50);
             assert_eq!(counts.receiving[0].percent(), 0, "its size is not known yet");
-            assert_eq!((counts.sent, counts.reused, counts.received), (300, 200, 7));
-            assert_eq!((out.totals().0, out.totals().1), (300, 200));
+            assert_eq!(counts.sent, 300);
+            assert_eq!(counts.reused, 200);
+            assert_eq!(counts.received, 7);
+            assert_eq!(out.totals().0, 300);
+            assert_eq!(out.totals().1, 200);
+
             drop((out, arriving));
             let counts = all.counts();
             assert!(counts.sending.is_empty() && counts.receiving.is_empty());
-            assert_eq!((counts.sent, counts.reused, counts.received), (300, 200, 7));
+            assert_eq!(counts.sent, 300);
+            assert_eq!(counts.reused, 200);
+            assert_eq!(counts.received, 7);
         });
     }
 

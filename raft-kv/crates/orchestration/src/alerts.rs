@@ -190,8 +190,9 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
                 .then(deletes);
 
             // The outer transaction distinguishes a stale fence from an interfering write.
-            let done = fence::commit(&self.store, self.fence.as_ref(), TxnOp::Txn(inner)).await?;
-            let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
+            let response =
+                fence::commit(&self.store, self.fence.as_ref(), TxnOp::Txn(inner)).await?;
+            let [TxnOpResponse::Txn(inner)] = &response.responses[..] else { continue };
             if inner.succeeded {
                 return Ok(());
             }
@@ -238,12 +239,15 @@ mod tests {
             alerts.raise(AlertKind::NodeDown, "a/b", text).await.unwrap();
         }
         let all = alerts.all().await.unwrap();
-        assert_eq!((all.len(), all[0].count, all[0].text.as_str()), (1, 2, "second"));
+        assert_eq!(all.len(), 1);
+        assert_eq!(all[0].count, 2);
+        assert_eq!(all[0].text.as_str(), "second");
         alerts.end(AlertKind::NodeDown, "a/b").await.unwrap();
         assert!(alerts.all().await.unwrap()[0].ended.is_some());
         alerts.raise(AlertKind::NodeDown, "a/b", "new").await.unwrap();
         let again = alerts.all().await.unwrap();
-        assert_eq!((again[0].count, again[0].ended), (1, None));
+        assert_eq!(again[0].count, 1);
+        assert_eq!(again[0].ended, None);
     }
 
     /// Applies each step and returns the active alerts with their counts.
@@ -299,10 +303,10 @@ mod tests {
         assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
         let stale = alerts.clone().fenced(Fence::acquire(&world, "test", 1).await.unwrap());
         Fence::acquire(&world, "test", 2).await.unwrap();
-        let refused = stale.raise(AlertKind::NoCapacity, "a", "").await;
+        let error = stale.raise(AlertKind::NoCapacity, "a", "").await;
         assert!(
-            matches!(refused, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),
-            "{refused:?}"
+            matches!(error, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),
+            "{error:?}"
         );
         assert!(alerts.all().await.unwrap().is_empty());
     }

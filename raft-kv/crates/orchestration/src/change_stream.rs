@@ -282,9 +282,9 @@ impl ChangeStep {
         let key_of = |id: &String| ObjectKey { kind: kind.to_owned(), id: id.clone() };
         let records_of = |id| [layout::object(&key_of(id)), layout::object_status(&key_of(id))];
         let keys: Vec<_> = ids.iter().map(records_of).collect();
-        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+        let response = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
 
-        for (id, [record, status]) in ids.iter().zip(&found) {
+        for (id, [record, status]) in ids.iter().zip(&response) {
             match record {
                 Some(record) => {
                     let object = object_of(record, status.as_ref())?;
@@ -293,7 +293,7 @@ impl ChangeStep {
                 None => self.removed_objects.push(key_of(id)),
             }
         }
-        Ok(found.len())
+        Ok(response.len())
     }
 
     async fn read_tasks(
@@ -304,15 +304,15 @@ impl ChangeStep {
     ) -> Result<usize, Error> {
         let keys: Vec<_> =
             ids.iter().map(|id| [layout::task(id), layout::task_status(id)]).collect();
-        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+        let response = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
 
-        for (id, [record, status]) in ids.iter().zip(&found) {
+        for (id, [record, status]) in ids.iter().zip(&response) {
             match record {
                 Some(record) => self.tasks.push(task_of(record, status.as_ref())?),
                 None => self.removed_tasks.push(id.clone()),
             }
         }
-        Ok(found.len())
+        Ok(response.len())
     }
 
     async fn read_workers(
@@ -325,15 +325,15 @@ impl ChangeStep {
         let parse = |id: &String| u64::from_str_radix(id, 16).ok().map(NodeId);
         let ids: Vec<NodeId> = ids.iter().filter_map(parse).collect();
         let keys: Vec<_> = ids.iter().map(|id| [layout::node(*id)]).collect();
-        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+        let response = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
 
-        for (id, [record]) in ids.into_iter().zip(&found) {
+        for (id, [record]) in ids.into_iter().zip(&response) {
             match record {
                 Some(record) => self.workers.push(node_of(record)?),
                 None => self.removed_workers.push(id),
             }
         }
-        Ok(found.len())
+        Ok(response.len())
     }
 }
 

@@ -159,8 +159,8 @@ async fn raise<S: KeyValueStore>(
             }
         }
 
-        let (header, answer) = store.txn(Txn::new().when([unchanged]).then(puts)).await?;
-        if answer.succeeded {
+        let (header, response) = store.txn(Txn::new().when([unchanged]).then(puts)).await?;
+        if response.succeeded {
             return Ok(Fence { term, key, revision: header.revision });
         }
     }

@@ -58,8 +58,8 @@ pub async fn run_while_leader<S, C, F, Fut>(
         };
 
         let term_ended = async {
-            let ended = |now: &Leadership| !now.ready || now.term != term;
-            leadership.wait_for(ended).await.is_err()
+            let is_over = |now: &Leadership| !now.ready || now.term != term;
+            leadership.wait_for(is_over).await.is_err()
         };
 
         let stopped = tokio::select! {
@@ -211,22 +211,26 @@ mod tests {
         let (sender, receiver) = watch::channel(says(3, true));
         let runs = Arc::new(AtomicUsize::new(0));
         let begun = runs.clone();
+
         let task = tokio::spawn(run_while_leader(
             receiver,
             TestStore::new(),
             TestClock::new(),
             "test",
             move |duty| {
-                assert_eq!((duty.term, duty.fence.term), (3, 3));
+                assert_eq!(duty.term, 3);
+                assert_eq!(duty.fence.term, 3);
                 let run = begun.fetch_add(1, Ordering::SeqCst);
                 assert_ne!(run, 0, "the first run panics before it returns a future");
                 async move { assert_ne!(run, 1, "the future of the second run panics") }
             },
         ));
+
         while runs.load(Ordering::SeqCst) < 4 {
             assert!(!task.is_finished());
             tokio::time::sleep(PAUSE).await;
         }
+
         drop(sender);
         task.await.unwrap();
     }
@@ -262,6 +266,7 @@ mod tests {
         let store = TestStore::new();
         // Former leaders keep their fence, as if they never learned of the new one.
         let mut duties: Vec<LeaderContext> = Vec::new();
+
         for term in 1..=20 {
             let fence = Fence::acquire(&store, "test", term).await.unwrap();
             duties.push(LeaderContext { term, fence });

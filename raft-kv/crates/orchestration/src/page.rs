@@ -146,10 +146,9 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     let mut items = Vec::new();
     let mut bytes = 0;
     for wanted in wanted.chunks(MAX_ORCHESTRATION_READ_KEYS / N) {
-        let mut found =
-            read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
+        let mut kvs = read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
         for keys in wanted {
-            let records = std::array::from_fn(|_| found.next().flatten());
+            let records = std::array::from_fn(|_| kvs.next().flatten());
             bytes +=
                 keys[0].len() + records.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             items.push(records);

@@ -160,14 +160,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Like [`report`](Self::report), but for reports of several nodes, which share transactions.
     /// The caller has checked that a node can report these statuses.
     pub(crate) async fn report_of_many(&self, all: &[NodeReport]) -> Result<Vec<Reported>, Error> {
-        let mut answers = Vec::with_capacity(all.len());
+        let mut responses = Vec::with_capacity(all.len());
         for reports in all.chunks(MAX_REPORTS_PER_TXN * MAX_PIPELINED_TXNS) {
             let commits = Vec::from_iter(
                 reports.chunks(MAX_REPORTS_PER_TXN).map(|some| self.report_some(some)),
             );
-            answers.extend(try_join_all(commits).await?.concat());
+            responses.extend(try_join_all(commits).await?.concat());
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Stores reports in one transaction, which is repeated if another writer interferes.
@@ -181,16 +181,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             } else {
                 TxnBuilder::new(&self.store)
             };
-            let answers = add_reports(&mut txn, reports).await?;
+            let responses = add_reports(&mut txn, reports).await?;
 
             // Reports that would be rejected are checked again with current data.
-            let has_rejections = answers.iter().any(|answer| *answer != Reported::Committed);
+            let has_rejections = responses.iter().any(|response| *response != Reported::Committed);
             if is_local && has_rejections {
                 continue;
             }
 
             if self.commit(txn, OnUnknown::Fail).await?.is_some() {
-                return Ok(answers);
+                return Ok(responses);
             }
         }
         Err(Error::NotDone(NotDone::Busy))
@@ -227,7 +227,7 @@ async fn add_reports<S: KeyValueStore>(
     let keys = ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
     txn.fetch(keys).await?;
 
-    let mut answers = Vec::with_capacity(reports.len());
+    let mut responses = Vec::with_capacity(reports.len());
     // A task can have several reports, and each must follow the one before it.
     let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
     for NodeReport { node, report: TaskReport { id, created, status } } in reports {
@@ -236,27 +236,27 @@ async fn add_reports<S: KeyValueStore>(
             task.node == Some(*node) && created.is_none_or(|created| created == task.created)
         };
         let Some(task) = task.filter(is_meant) else {
-            answers.push(Reported::NotAssigned);
+            responses.push(Reported::NotAssigned);
             continue;
         };
 
-        let known = newest.entry(id).or_insert_with(|| task.status.clone());
-        let is_outdated =
-            status.state < TaskState::Accepted || !rules::may_follow(known.state, status.state);
+        let newest_status = newest.entry(id).or_insert_with(|| task.status.clone());
+        let is_outdated = status.state < TaskState::Accepted
+            || !rules::may_follow(newest_status.state, status.state);
         if is_outdated {
-            answers.push(Reported::Outdated);
+            responses.push(Reported::Outdated);
             continue;
         }
 
-        answers.push(Reported::Committed);
+        responses.push(Reported::Committed);
         // A repeated report, for example after a reconnect, keeps its time, so that it restarts no
         // delay.
-        let at = if status.state == known.state { known.at } else { status.at };
+        let at = if status.state == newest_status.state { newest_status.at } else { status.at };
         let status = TaskStatus { at, ..status.clone() };
-        if *known != status {
+        if *newest_status != status {
             set_status(txn, task, status.clone()).await?;
-            *known = status;
+            *newest_status = status;
         }
     }
-    Ok(answers)
+    Ok(responses)
 }

@@ -271,19 +271,19 @@ pub async fn read_keys<S: KeyValueStore>(
     mut revision: Revision,
     serializable: bool,
 ) -> Result<(Revision, Vec<Option<KeyValue>>), Error> {
-    let mut found = Vec::with_capacity(keys.len());
+    let mut kvs = Vec::with_capacity(keys.len());
     let mut at_once = keys.len();
 
     loop {
-        let rest = &keys[found.len()..];
+        let rest = &keys[kvs.len()..];
         match read_together(store, &rest[..at_once.min(rest.len())], revision, serializable).await {
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if at_once > 1 => at_once /= 2,
             read => {
                 let (at, records) = read?;
                 revision = at;
-                found.extend(records);
-                if found.len() >= keys.len() {
-                    return Ok((revision, found));
+                kvs.extend(records);
+                if kvs.len() >= keys.len() {
+                    return Ok((revision, kvs));
                 }
             }
         }
@@ -310,12 +310,12 @@ async fn read_together<S: KeyValueStore>(
     }
 
     let success = keys.iter().map(|key| TxnOp::Range(range(key))).collect();
-    let (header, answer) = store.txn(Txn { success, ..Default::default() }).await?;
-    let found = answer.responses.into_iter().map(|response| match response {
+    let (header, reply) = store.txn(Txn { success, ..Default::default() }).await?;
+    let kvs = reply.responses.into_iter().map(|response| match response {
         TxnOpResponse::Range(mut found) => found.kvs.pop(),
         _ => None,
     });
-    Ok((if revision == 0 { header.revision } else { revision }, found.collect()))
+    Ok((if revision == 0 { header.revision } else { revision }, kvs.collect()))
 }
 
 /// Placeholder for the version of a changed object or task, until the revision of the transaction

@@ -36,11 +36,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             return self.all_workers(|worker| worker).await;
         }
 
-        let found =
+        let page =
             page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
-        let items =
-            found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
-        Ok(ListPage { items, revision: found.revision, next: found.next })
+        let items = page.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
+        Ok(ListPage { items, revision: page.revision, next: page.next })
     }
 
     /// Returns all workers without their labels and descriptions, which may not fit into memory

@@ -28,18 +28,19 @@ pub fn checked_credentials(
 
 /// Like [`credentials_from`], but for the renewal of the credentials `old`.
 ///
-/// Only the node's ID must stay the same: a rotation changes the root, and a restore changes the
-/// cluster's ID. The handshake has already verified that the response comes from the right cluster.
-pub fn next_credentials_from(
+/// Only the node ID is checked, because the root differs after a CA rotation, and the cluster ID
+/// differs after a restore. The handshake has already verified that the response comes from the
+/// right cluster.
+pub fn renewed_credentials_from(
     reply: CaResponse,
     key: &NodeKey,
     old: &Credentials,
 ) -> Result<Credentials, Error> {
-    successor_of(old, credentials_from(reply, key)?)
+    ensure_same_node(old, credentials_from(reply, key)?)
 }
 
 /// Returns `new` if it belongs to the same node as `old`.
-pub fn successor_of(old: &Credentials, new: Credentials) -> Result<Credentials, Error> {
+pub fn ensure_same_node(old: &Credentials, new: Credentials) -> Result<Credentials, Error> {
     if new.identity()?.node != old.identity()?.node {
         let why = "the cluster returned a certificate of another node";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());

@@ -106,7 +106,7 @@ fn planned_writes(dir: &Path, credentials: &Credentials) -> Vec<(&'static str, S
 }
 
 /// Atomically replaces the three files in `dir` while they are in use. Readers find either the old
-/// set or the new one, also after a crash.
+/// set or the new one, even after a crash.
 ///
 /// # Errors
 /// [`StorageFailure`] naming the file.
@@ -330,19 +330,23 @@ mod tests {
             before(dir, &old);
             let steps = replacement_steps(dir, &new).unwrap();
             steps.iter().take(done).for_each(|step| step.apply(dir).unwrap());
+
             let read = read_credentials_in(dir)
                 .map_err(|rejection| format!("after {done}: {rejection}"))?;
             if read != old && read != new {
                 return Err(format!("after {done}: a mixture"));
             }
+
             let last = done >= steps.len();
             if last && read != new {
                 return Err("all steps lead to the old set".into());
             }
+
             // The next replacement works from any intermediate state.
             let newer = credentials();
             replace_credentials(dir, &newer).unwrap();
             assert_eq!(read_credentials_in(dir).unwrap(), newer, "after {done}");
+
             if last {
                 return Ok(());
             }
@@ -376,7 +380,8 @@ mod tests {
             }
             let read = read_credentials_in(temp_dir.path()).unwrap();
             let expect = if done < 3 { &old } else { &new };
-            assert_eq!((&read.chain, &read.key), (&expect.chain, &expect.key), "after {done}");
+            assert_eq!(&read.chain, &expect.chain, "after {done}");
+            assert_eq!(&read.key, &expect.key, "after {done}");
             write_credentials(temp_dir.path(), &new).unwrap();
             assert_eq!(read_credentials_in(temp_dir.path()).unwrap(), new);
         }
@@ -411,9 +416,12 @@ mod tests {
         let dir = temp_dir.path();
         plain(dir, &credentials());
         let newest = credentials();
+
         (0..5).for_each(|_| replace_credentials(dir, &credentials()).unwrap());
         replace_credentials(dir, &newest).unwrap();
+
         assert_eq!(read_credentials_in(dir).unwrap(), newest);
+
         let mut sets = 0;
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let name = entry.file_name().into_string().unwrap();

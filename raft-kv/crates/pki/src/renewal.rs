@@ -83,10 +83,10 @@ pub async fn store(
 pub async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageFailure> + Send + 'static,
 ) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work)
+    let result = tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Error::Stopped(error.to_string()))?;
-    done.map_err(|failed| Error::Stopped(failed.to_string()))
+    result.map_err(|failed| Error::Stopped(failed.to_string()))
 }
 
 /// Returns the key for the next request. The key of an earlier request is reused, because the

@@ -32,11 +32,11 @@ pub struct RenewalStatus {
 }
 
 impl RenewalStatus {
-    /// The status of `credentials` after this number of renewals.
+    /// Returns the status of `credentials`, which have been renewed `renewed` times.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
-        let expires = certificate_validity(leaf)?.1;
+        let (_, expires) = certificate_validity(leaf)?;
         let root = direct_root_of(credentials)?;
         Ok(Self {
             renewed,

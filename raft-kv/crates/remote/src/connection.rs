@@ -634,6 +634,7 @@ mod tests {
     #[tokio::test]
     async fn writes_are_sent_only_once() {
         let (remote, received) = client_without_responses().await;
+
         for request in [
             Request::Auth(AuthChange::Disable),
             Request::Quota(QuotaRequest::Set(None)),
@@ -650,6 +651,7 @@ mod tests {
             assert_eq!(answered, Err(Error::Unknown(Unknown::ConnectionLost)), "{request:?}");
             assert_eq!(received.load(Ordering::SeqCst), 1, "{request:?}");
         }
+
         // Reads are repeated.
         remote.call(Request::Quota(QuotaRequest::Show), Duration::from_secs(1)).await.unwrap_err();
         assert!(received.load(Ordering::SeqCst) > 2);
@@ -658,9 +660,11 @@ mod tests {
     #[tokio::test]
     async fn reads_leave_a_member_that_hangs() {
         let credentials = issuer();
+
         let (sender, receiver) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let own = credentials(1, Role::Manager);
+
         std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -676,27 +680,31 @@ mod tests {
             });
         });
         let hanging = receiver.recv().unwrap();
+
         let remote =
             RemoteConnection::connect(std::slice::from_ref(&hanging), credentials(2, Role::Client))
                 .await
                 .unwrap();
+
         let (endpoint, addr) = listen(credentials(3, Role::Manager));
         tokio::spawn(async move {
             while let Some(accepted) = endpoint.accept().await {
                 let AcceptedConnection::Client(connection) = accepted else { continue };
                 while let Some(mut stream) = connection.next_stream().await {
-                    let done: ServiceResult = Ok((Header::default(), Response::Done));
+                    let response: ServiceResult = Ok((Header::default(), Response::Done));
                     if stream.recv().await.is_ok() {
-                        let _ = stream.send(done.to_bytes()).await;
+                        let _ = stream.send(response.to_bytes()).await;
                     }
                 }
             }
         });
         remote.endpoints.lock().push(addr.clone());
+
         let response =
             remote.call(Request::Quota(QuotaRequest::Show), DEFAULT_REQUEST_TIMEOUT).await;
         assert_eq!(response, Ok((Header::default(), Response::Done)));
         assert_eq!(*remote.endpoints.lock(), [addr, hanging], "a member that failed is tried last");
+
         drop(end);
     }
 
@@ -711,18 +719,21 @@ mod tests {
             let member = |record| Member { record, role: MemberRole::Voter };
             addresses.iter().enumerate().map(record).map(member).collect()
         };
+
         let check = |endpoints: &[&str], after: &[&str], expect: &[&str]| {
             let endpoints: Vec<String> =
                 endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
-            let got = endpoints_after_moves(
+            let actual = endpoints_after_moves(
                 &endpoints,
                 &members(&["a:1", "b:1", "c:1"]),
                 &members(after),
             );
-            assert_eq!(got, expect);
+            assert_eq!(actual, expect);
         };
+
         check(&["a:1", "b:1"], &["a:1", "b:2", "c:1"], &["a:1", "b:2"]);
         check(&["a:1", "b:1"], &["b:1", "a:1", "c:1"], &["b:1", "a:1"]);
+
         // A removed member, and an endpoint that is no member's address.
         check(&["c:1", "balancer:1"], &["a:2", "b:2"], &["c:1", "balancer:1"]);
     }

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use raft_kv_formats::messages::{Call, call};
-use raft_kv_pki::certificate_response::{credentials_from, next_credentials_from};
+use raft_kv_pki::certificate_response::{credentials_from, renewed_credentials_from};
 use raft_kv_pki::limits::JOIN_TIMEOUT;
 use raft_kv_pki::renewal::{store, stored_next_key};
 use raft_kv_pki::renewal_status::RenewalStatus;
@@ -142,5 +142,5 @@ pub async fn request_readmission(
     };
 
     let response = send_with_token(&token, endpoints, |_| call::Readmit(readmission.clone()));
-    next_credentials_from(response.await?, key, old)
+    renewed_credentials_from(response.await?, key, old)
 }

@@ -76,7 +76,7 @@ pub async fn find_cluster(
     new_member: Option<Announcement<'_>>,
 ) -> Result<FoundServer, Error> {
     let connection = MemberConnection::unverified(endpoint).await?;
-    let asked = async {
+    let exchange = async {
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
         let new_member = new_member.map(|announcement| announcement.prove(secret, &session));
@@ -101,7 +101,7 @@ pub async fn find_cluster(
     };
 
     let no_response = |_| Err(Error::NotDone(NotDone::Unreachable("there is no response".into())));
-    tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response).map_err(untrusted)
+    tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(no_response).map_err(untrusted)
 }
 
 /// Sanitizes an error from a server that is not trusted yet. Such a server may only claim that it

@@ -27,12 +27,12 @@ pub async fn send_with_proof<C: Call>(
     request: impl FnOnce(&TlsSessionId) -> C,
     timeout: Duration,
 ) -> Result<C::Response, Error> {
-    let asked = async {
+    let exchange = async {
         let connection = connecting.await?;
         let request = request(&connection.session_id()).into();
         Ok(content_of(decode_response(connection.call(request.to_bytes()).await?))?.1)
     };
-    tokio::time::timeout(timeout, asked).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
+    tokio::time::timeout(timeout, exchange).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
 }
 
 /// Decodes a member's response. If it comes from a newer build and cannot be decoded, it counts as
@@ -87,9 +87,9 @@ mod tests {
 
     #[test]
     fn a_write_with_an_unreadable_response_may_have_been_executed() {
-        let done = Ok((Header::default(), Response::Done));
-        assert_eq!(with_new_tag(done.clone()), UNREADABLE);
-        assert_eq!(content_of::<PutResponse>(done), Err(UNREADABLE));
+        let response = Ok((Header::default(), Response::Done));
+        assert_eq!(with_new_tag(response.clone()), UNREADABLE);
+        assert_eq!(content_of::<PutResponse>(response), Err(UNREADABLE));
         assert_eq!(decode_response(Bytes::new()), Err(UNREADABLE));
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::{ResponseStream, log_panic};
-use raft_kv_pki::certificate_response::next_credentials_from;
+use raft_kv_pki::certificate_response::renewed_credentials_from;
 use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
 use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use raft_kv_pki::tls::direct_root_of;
@@ -122,7 +122,7 @@ async fn request_certificate(
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
     let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
 
-    let credentials = next_credentials_from(reply, &key, old)?;
+    let credentials = renewed_credentials_from(reply, &key, old)?;
     if let Err(rejection) = credentials.check_date(SystemTime::now(), "ask another member") {
         // The member's clock is wrong. The current certificate stays in use.
         remote.leave_endpoint();
@@ -174,8 +174,8 @@ impl ClientRenewer {
             self.backoff.reset();
         }
 
-        let asked = Request::Trust(CaRequest::Watch);
-        let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
+        let request = Request::Trust(CaRequest::Watch);
+        let opened = remote.open(&request, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         // This task must not keep the client alive while it waits.
         drop(remote);
 
@@ -330,14 +330,17 @@ mod tests {
     fn member(ahead: Duration) -> (String, Credentials) {
         let now = SystemTime::now();
         let root = RootKey::generate(ClusterId(1), now);
+
         let credentials = |role| {
             let key = NodeKey::generate();
             Credentials::new(&key, &[leaf(&root, role, &key.public(), now)], &[root.cert_der()])
         };
         let (member, old) = (credentials(Role::Manager), credentials(Role::Client));
+
         let endpoint =
             Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::new(member).unwrap()).unwrap();
         let addr = endpoint.local_addr().to_string();
+
         let respond = move |request| {
             let chain = match request {
                 Request::Trust(CaRequest::Renew { request }) => {
@@ -358,6 +361,7 @@ mod tests {
             let reply = CaResponse::Certificate { chain, roots, issuing: root.digest() };
             ServiceResult::Ok((Header::default(), Response::Trust(reply))).to_bytes()
         };
+
         tokio::spawn(async move {
             while let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await {
                 while let Some(mut stream) = connection.next_stream().await {
@@ -369,6 +373,7 @@ mod tests {
                 }
             }
         });
+
         (addr, old)
     }
 

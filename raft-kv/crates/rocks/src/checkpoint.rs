@@ -29,9 +29,9 @@ impl StateDb {
     /// they survive a crash. It costs one flush, and one hard link per file.
     pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
-        let made = rocksdb::checkpoint::Checkpoint::new(database.db())
+        let created = rocksdb::checkpoint::Checkpoint::new(database.db())
             .and_then(|checkpoint| checkpoint.create_checkpoint(dir));
-        made.map_err(|error| failed(dir, "creating a checkpoint", &error))?;
+        created.map_err(|error| failed(dir, "creating a checkpoint", &error))?;
 
         self.shared.checkpoints.lock().push(dir.to_owned());
         make_private_dir(dir)?;

@@ -287,9 +287,9 @@ impl DatabaseSetup {
 /// dropped silently.
 fn reject_unknown_tables(options: &Options, dir: &Path) -> Result<(), StorageFailure> {
     let names = DB::list_cf(options, dir).map_err(|error| open_failed(dir, &error))?;
-    let known =
+    let is_known_family =
         |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
-    match names.iter().find(|name| !known(name)) {
+    match names.iter().find(|name| !is_known_family(name)) {
         None => Ok(()),
         Some(name) => Err(StorageFailure::new(
             dir.display().to_string(),

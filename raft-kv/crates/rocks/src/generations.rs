@@ -45,14 +45,14 @@ pub(crate) fn generation_dir(dir: &Path, generation: u64) -> PathBuf {
 /// The complete generations in `dir`, in ascending order.
 pub(crate) fn generations(dir: &Path) -> Result<Vec<u64>, StorageFailure> {
     let failed = |error: io::Error| io_failed(dir, "listing", &error);
-    let mut found = Vec::new();
+    let mut generations = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix("db-"));
-        found.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        generations.extend(number.and_then(|number| number.parse::<u64>().ok()));
     }
-    found.sort_unstable();
-    Ok(found)
+    generations.sort_unstable();
+    Ok(generations)
 }
 
 /// Renames the complete database directory `from` to `generation`. This single atomic step decides
@@ -84,8 +84,8 @@ pub(crate) fn sync(path: &Path) -> Result<(), StorageFailure> {
 
 /// Creates `dir` and its parents, accessible only to the owner.
 pub(crate) fn make_private_dir(dir: &Path) -> Result<(), StorageFailure> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    let closed = made.and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)));
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let closed = created.and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)));
     closed.map_err(|error| io_failed(dir, "creating the directory", &error))
 }
 

@@ -45,20 +45,20 @@ impl ScrubRound {
     /// Reads all files, blocking for as long as the rate requires. Returns the damage that every
     /// check found, with at most one problem per file, or `None` if the round was stopped.
     pub fn run(&self, shared: &ScrubControl) -> Option<Vec<Problem>> {
-        let mut found = Vec::new();
+        let mut problems = Vec::new();
         for file in &self.files {
-            found.extend(
+            problems.extend(
                 self.confirm(shared, |pace| check_files(std::slice::from_ref(file), pace))?,
             );
         }
 
-        found.extend(self.confirm(shared, |pace| {
+        problems.extend(self.confirm(shared, |pace| {
             Ok(check_manifest(&self.state, pace)?.into_iter().collect())
         })?);
-        found.extend(self.confirm(shared, |pace| Ok(check_log(&self.log, true, pace)?.0))?);
+        problems.extend(self.confirm(shared, |pace| Ok(check_log(&self.log, true, pace)?.0))?);
 
-        found.retain(|problem| problem.severity == Severity::Damage);
-        Some(found)
+        problems.retain(|problem| problem.severity == Severity::Damage);
+        Some(problems)
     }
 
     /// Repeats a check and returns only the problems that every run finds.
@@ -70,7 +70,7 @@ impl ScrubRound {
         let mut agreed: Option<Vec<Problem>> = None;
         for attempt in 0..CHECKS {
             let mut pace = |bytes| self.pace(shared, bytes);
-            let found = match check(&mut pace) {
+            let result = match check(&mut pace) {
                 Ok(found) => found,
                 Err(CheckAborted::Stopped) => return None,
                 // The directory is being replaced at this moment.
@@ -78,9 +78,9 @@ impl ScrubRound {
             };
 
             let confirmed = match agreed {
-                None => found,
+                None => result,
                 Some(before) => {
-                    before.into_iter().filter(|problem| found.contains(problem)).collect()
+                    before.into_iter().filter(|problem| result.contains(problem)).collect()
                 }
             };
             if confirmed.is_empty() {

@@ -547,8 +547,8 @@ pub(crate) struct StateDbView<'a> {
 impl<'v> StateDbView<'v> {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
         let found = self.snapshot.get_pinned_cf_opt(family(self.db, table), key, self.options());
-        let found = found.map_err(|error| self.failed(error))?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+        let pinned = found.map_err(|error| self.failed(error))?;
+        Ok(pinned.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     /// Returns the buffered writes in this range that RocksDB does not have yet, and counts the

@@ -154,7 +154,8 @@ mod tests {
 
         let written = write(&mut (0..100), Some(&value));
         let after_two = write(&mut [0, 99].into_iter(), None);
-        assert_eq!((&after_two[0].name, after_two.len()), (&written[0].name, 1));
+        assert_eq!(after_two[0].name, written[0].name);
+        assert_eq!(after_two.len(), 1);
         assert!(!state.collect_values(40, u64::MAX).unwrap());
 
         write(&mut (1..90), None);

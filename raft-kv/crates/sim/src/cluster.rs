@@ -680,22 +680,25 @@ mod tests {
     fn three_hosts_form_a_cluster_and_serve() {
         let (mut cluster, mut happened) = formed(3);
         assert_eq!(cluster.voters(), 3, "{:#?}", cluster.trace().lines());
+
         happened.clear();
         let put = PutRequest::new("k", "v");
         let what = NodeRequest::from(Command::Put(put));
         let ticket = cluster.ask(2, what, Duration::from_secs(5)).unwrap();
         cluster.run_for(Duration::from_secs(1), &mut happened);
-        let answer = happened.iter().find_map(|event| match event {
+
+        let reply = happened.iter().find_map(|event| match event {
             ClusterEvent::Response(2, answered, result) if *answered == ticket => {
                 Some(result.clone())
             }
             _ => None,
         });
-        let response = answer.expect("the request was answered").expect("the request succeeded");
+        let response = reply.expect("the request was answered").expect("the request succeeded");
         assert!(matches!(
             response,
             NodeResponse::Applied { revision: 2, answer: CommandResponse::Put(_), .. }
         ));
+
         let hashes: Vec<_> = (0..3).map(|host| cluster.state_hash(host).unwrap()).collect();
         assert!(hashes.iter().all(|hash| *hash == hashes[0]));
     }
@@ -713,10 +716,12 @@ mod tests {
         let mut cluster =
             Cluster::new(4, ClusterOptions { text: true, ..ClusterOptions::default() });
         let mut happened = Vec::new();
+
         let follows = |event: &ClusterEvent| matches!(event, ClusterEvent::Leadership(2, it) if it.role == RaftRole::Learner && it.leader.is_some());
         while !happened.iter().any(follows) {
             cluster.step(&mut happened);
         }
+
         let (learner, others) =
             (cluster.hosts()[2].id(), [cluster.hosts()[0].id(), cluster.hosts()[1].id()]);
         cluster.network().split(&[learner], &others);
@@ -724,8 +729,10 @@ mod tests {
             .ask(0, NodeRequest::Conf(ConfChange::Remove(learner)), Duration::from_secs(5))
             .unwrap();
         cluster.run_for(Duration::from_secs(10), &mut happened);
+
         cluster.network().heal();
         cluster.run_for(Duration::from_secs(15), &mut happened);
+
         let is_removal =
             |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(2, StopReason::Removed));
         assert!(happened.iter().any(is_removal), "{:#?}", cluster.trace().lines());

@@ -226,7 +226,8 @@ mod tests {
         let ms = Duration::from_millis;
         let check = |(began, ended), outcome, expect: u64| {
             let mut operation = Operation::new(OperationInput::Points, ms(began));
-            (operation.returned, operation.outcome) = (Some(ms(ended)), outcome);
+            operation.returned = Some(ms(ended));
+            operation.outcome = outcome;
             let matter = effective_faults(&[(Fault::Kill, ms(10_000), ms(11_000))], &[operation]);
             assert_eq!(matter.get(&Fault::Kill).copied().unwrap_or(0), expect, "{began} {ended}");
         };

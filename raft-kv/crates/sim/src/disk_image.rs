@@ -48,9 +48,9 @@ impl Cluster {
     pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
         let id = self.hosts()[host].id;
         let processes = self.other_incarnations(host);
-        let seen =
+        let engines =
             self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.engine());
-        let promised = seen.map(|engine| engine.promise_of(id)).max().unwrap_or_default();
+        let promised = engines.map(|engine| engine.promise_of(id)).max().unwrap_or_default();
         self.hosts[host].known_progress =
             Some(KnownProgress { incarnation: 0, promised, processes });
         self.crash(host, true);
@@ -92,8 +92,8 @@ impl Cluster {
                 .map_or(0, |(_, incarnation)| incarnation.number)
         };
         let incarnation = others.iter().map(recorded).min().unwrap_or(0);
-        let seen = others.iter().filter_map(|other| self.hosts()[*other].engine());
-        let promised = seen.map(|engine| engine.promise_of(image.id)).max().unwrap_or_default();
+        let engines = others.iter().filter_map(|other| self.hosts()[*other].engine());
+        let promised = engines.map(|engine| engine.promise_of(image.id)).max().unwrap_or_default();
 
         let known_progress = match restart {
             // No later incarnation is recorded, and no running member has seen a later

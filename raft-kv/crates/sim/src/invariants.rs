@@ -289,9 +289,9 @@ impl InvariantChecks {
         let now = cluster.wall(leader);
         match store.view(|view| read::rotation_action(view, now)).map_err(storage_failure)? {
             raft_kv_store::RotationAction::Wait { pending, blocked } => {
-                let known =
+                let is_recorded =
                     |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
-                self.trust.waits(&pending, blocked, known)
+                self.trust.waits(&pending, blocked, is_recorded)
             }
             _ => Ok(()),
         }

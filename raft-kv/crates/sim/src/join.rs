@@ -39,9 +39,9 @@ impl Cluster {
 
         let name = self.hosts[host].name.clone();
         let members = self.hosts[contact].engine().expect("the process runs").members();
-        let known =
+        let member_id =
             members.iter().find(|member| member.record.name == name).map(|member| member.record.id);
-        let (step, request) = match (known, self.trusted(contact)) {
+        let (step, request) = match (member_id, self.trusted(contact)) {
             (Some(id), _) => (JoinStep::Remove, NodeRequest::Conf(ConfChange::Remove(id))),
             (None, Some(trusted)) => {
                 let record = self.record(host);

@@ -354,8 +354,8 @@ impl Host {
         options: log::LogOptions,
     ) {
         let identity = log::LogIdentity { cluster, node: id };
-        let made = RaftLog::create(self.disk.clone(), options, identity, boundary, hard);
-        drop(made.expect("a new disk takes a log"));
+        let created = RaftLog::create(self.disk.clone(), options, identity, boundary, hard);
+        drop(created.expect("a new disk takes a log"));
         self.id = id;
         self.member = true;
         self.disk_damaged = false;

@@ -328,7 +328,9 @@ mod tests {
         let (all, counts) =
             arrivals(NetworkOptions { slow: 0.1, ..NetworkOptions::default() }, 1000);
         assert!(all.is_sorted() && all.len() == 1000);
-        assert_eq!((counts.lost, counts.duplicated, counts.reordered), (0, 0, 0));
+        assert_eq!(counts.lost, 0);
+        assert_eq!(counts.duplicated, 0);
+        assert_eq!(counts.reordered, 0);
     }
 
     #[test]

@@ -429,9 +429,9 @@ impl Cluster {
     }
 
     pub(crate) fn note_removed(&mut self, host: HostId) {
-        let known: Vec<NodeId> = self.host_by_id.keys().copied().collect();
+        let member_ids: Vec<NodeId> = self.host_by_id.keys().copied().collect();
         let removed = self.hosts[host].store.view(|view| {
-            known
+            member_ids
                 .into_iter()
                 .filter(|id| raft_kv_store::read::removed(view, *id).unwrap_or(false))
                 .collect()

@@ -37,7 +37,7 @@ impl Workload {
     }
 
     pub(crate) fn read_points(&mut self, cluster: &Cluster, host: HostId) -> OperationOutcome {
-        let found = cluster.read(host, |view| {
+        let result = cluster.read(host, |view| {
             let points = read::points(view)?;
             let schedules = read::schedules(view)?;
             let applied = read::applied(view)?;
@@ -45,7 +45,7 @@ impl Workload {
             Ok((revision, applied.index, PointList { points, schedules }))
         });
 
-        let Ok((revision, index, list)) = found else { return OperationOutcome::NotDone };
+        let Ok((revision, index, list)) = result else { return OperationOutcome::NotDone };
         self.point_clients.record_list(&list);
         OperationOutcome::Listed { revision, index, list }
     }
@@ -60,13 +60,13 @@ impl Workload {
             unreachable!("clients compare with points")
         };
 
-        let found = cluster.read(host, |view| {
+        let result = cluster.read(host, |view| {
             let page = read::diff(view, request)?;
             let named = read::point(view, name)?;
             Ok((page, named, read::applied(view)?))
         });
 
-        Ok(match found.ok() {
+        Ok(match result.ok() {
             Some((Ok(page), _, applied)) => {
                 self.point_clients.record_page(request, &page);
                 OperationOutcome::Page { index: applied.index, page }
@@ -90,12 +90,12 @@ impl Workload {
         host: HostId,
         request: &RangeRequest,
     ) -> Result<OperationOutcome, Violation> {
-        let found = cluster.read(host, |view| read::range(view, request));
-        if let Ok(read) = &found {
+        let result = cluster.read(host, |view| read::range(view, request));
+        if let Ok(read) = &result {
             self.check_point_read(cluster, host, request, read)?;
         }
 
-        Ok(match found {
+        Ok(match result {
             Ok(Ok((revision, response))) => {
                 if request.revision == 0
                     && request.range.is_single()
@@ -173,7 +173,7 @@ impl Workload {
 
         let revision = *revision;
         let kvs = &response.kvs;
-        let found = cluster.read(host, |view| {
+        let result = cluster.read(host, |view| {
             let leases = read::leases(view)?;
             let keys: Result<Vec<_>, StorageFailure> = leases
                 .iter()
@@ -183,7 +183,7 @@ impl Workload {
                 .collect();
             Ok((keys?, read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
         });
-        let Ok((leases, later)) = found else { return Ok(()) };
+        let Ok((leases, later)) = result else { return Ok(()) };
 
         for (id, keys) in leases {
             let expected: Vec<_> =

@@ -241,8 +241,11 @@ impl RestoreRecovery {
             raft_kv_engine::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
         self.counts.add("jobs discarded by a recovery", u64::from(machine.job().is_some()));
         self.counts.add("epochs started", 1);
-        let kept = machine.revision();
-        self.counts.add("revisions kept that may not be committed", (kept - last_committed) as u64);
+        let kept_revision = machine.revision();
+        self.counts.add(
+            "revisions kept that may not be committed",
+            (kept_revision - last_committed) as u64,
+        );
 
         // Everything that was certainly committed must be unchanged. Later entries may differ from
         // those of other members.
@@ -260,7 +263,7 @@ impl RestoreRecovery {
             member: record.clone(),
             node: certificate.record(Role::Manager, &record.name, ended.wall(0)),
             term: log.hard.term.max(log.last.term) + RECOVERY_TERMS,
-            revision: kept + RECOVERY_REVISIONS,
+            revision: kept_revision + RECOVERY_REVISIONS,
             last_committed,
         };
 
@@ -276,8 +279,9 @@ impl RestoreRecovery {
         // Operators must wipe such hosts.
         let all = machines.len();
         let store = surviving.store.clone();
-        let known = |id| store.view(|view| read::standing(view, id)) == Ok(NodeStanding::Removed);
-        machines.retain(|machine| !machine.member || known(machine.id));
+        let is_removed =
+            |id| store.view(|view| read::standing(view, id)) == Ok(NodeStanding::Removed);
+        machines.retain(|machine| !machine.member || is_removed(machine.id));
         self.counts.add("members unknown to the survivor", (all - machines.len()) as u64);
 
         let credentials = credentials(&surviving.store, certificate, ended.wall(0))?;
@@ -288,7 +292,8 @@ impl RestoreRecovery {
             store: surviving.store,
             boundary,
         };
-        let mut successor = Successor::begin(seed ^ 2, ended, first, at, kept.max(changes.head()))?;
+        let mut successor =
+            Successor::begin(seed ^ 2, ended, first, at, kept_revision.max(changes.head()))?;
 
         // Some hosts from the old epoch, too few for a quorum, return with their data. The others
         // are empty.
@@ -372,8 +377,8 @@ fn same_keys(
     to: Revision,
 ) -> CheckResult {
     let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
-    let found = read_store(store, |view| read::range(view, &request))?;
-    let found = match found {
+    let result = read_store(store, |view| read::range(view, &request))?;
+    let kvs = match result {
         Ok((_, response)) => response.kvs,
         Err(rejection) => {
             return violation(CHECK, format!("revision {to} cannot be read: {rejection}"));
@@ -382,8 +387,8 @@ fn same_keys(
 
     let expected = replay(changes.iter().take_while(|change| change.revision <= to));
     let expected: Vec<KeyValue> = expected.into_values().collect();
-    if to <= changes.head() && found != expected {
-        return violation(CHECK, format!("revision {to} has {found:?}, expected {expected:?}"));
+    if to <= changes.head() && kvs != expected {
+        return violation(CHECK, format!("revision {to} has {kvs:?}, expected {expected:?}"));
     }
     Ok(())
 }
@@ -670,11 +675,13 @@ impl Successor {
         }
 
         for (revision, value) in &self.written {
-            let wrote = self.changes.get(*revision).and_then(|change| change.events.first());
-            if wrote.is_none_or(|event| event.kv.value != *value) {
+            let first_event = self.changes.get(*revision).and_then(|change| change.events.first());
+            if first_event.is_none_or(|event| event.kv.value != *value) {
                 return violation(
                     CHECK,
-                    format!("the write of {value:?} at revision {revision} is lost: {wrote:?}"),
+                    format!(
+                        "the write of {value:?} at revision {revision} is lost: {first_event:?}"
+                    ),
                 );
             }
         }

@@ -133,12 +133,12 @@ thread_local! {
 /// Records panics of all threads for the report of their run instead of printing them.
 pub fn quiet_panics() {
     std::panic::set_hook(Box::new(|info| {
-        let place =
+        let location =
             info.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
         let message = info.payload().downcast_ref::<String>().map(String::as_str);
         let message = message.or_else(|| info.payload().downcast_ref::<&str>().copied());
         let text = message.unwrap_or("a panic without a message");
-        PANIC_MESSAGE.with(|last| *last.borrow_mut() = Some(format!("{place}: {text}")));
+        PANIC_MESSAGE.with(|last| *last.borrow_mut() = Some(format!("{location}: {text}")));
     }));
 }
 
@@ -361,8 +361,9 @@ impl SeedRun {
             return blocked("no request passed through the log in time after the faults had ended");
         }
 
-        let whole = self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
-        if !whole {
+        let is_complete =
+            self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
+        if !is_complete {
             return blocked("not all members came back after the faults had ended");
         }
 
@@ -394,11 +395,12 @@ impl SeedRun {
     fn rotations_end(&mut self, since: Duration) -> CheckResult {
         let over = |seed_run: &Self| {
             let hosts = 0..seed_run.cluster.hosts().len();
-            let back = hosts.clone().all(|host| !seed_run.cluster.is_excluded(host));
-            back && seed_run
-                .cluster
-                .leader()
-                .is_some_and(|leader| seed_run.waits_for_lost_nodes(leader))
+            let all_readmitted = hosts.clone().all(|host| !seed_run.cluster.is_excluded(host));
+            all_readmitted
+                && seed_run
+                    .cluster
+                    .leader()
+                    .is_some_and(|leader| seed_run.waits_for_lost_nodes(leader))
         };
         if self.run_until(since + REJOINING, over)? {
             return Ok(());
@@ -648,11 +650,11 @@ impl SeedRun {
                 self.upgrader.look(&mut self.cluster, &mut self.nemesis);
             }
             RunTimer::Backup | RunTimer::Lose => {
-                let done = match timer {
+                let result = match timer {
                     RunTimer::Backup => self.restore_recovery.back_up(&self.cluster),
                     _ => self.restore_recovery.lose(&self.cluster),
                 };
-                if !done {
+                if !result {
                     self.start_timer(Duration::from_millis(200), timer);
                 }
             }
@@ -784,6 +786,7 @@ mod tests {
             let params = PointParams::of(*seed);
             params.share > 0.1 && params.crash > 0.05 && params.step_keys < 4
         });
+
         let mut missing = vec![
             "rollbacks done",
             "rollbacks undone",
@@ -791,6 +794,7 @@ mod tests {
             "reads during an unfinished job",
             "pages of differences after the first",
         ];
+
         for report in seeds.take(30).map(|seed| run(seed, &options)) {
             assert_eq!(report.failure, None, "seed {}", report.seed);
             missing.retain(|what| report.counts.get(*what).is_none_or(|count| *count == 0));
@@ -798,6 +802,7 @@ mod tests {
                 return;
             }
         }
+
         panic!("no {missing:?}");
     }
 

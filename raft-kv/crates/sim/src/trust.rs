@@ -137,8 +137,8 @@ impl Cluster {
         let asked = members(asking).filter(|id| *id != stranger && *id != own);
         asked.filter_map(|id| self.running(id)).any(|host| {
             let id = self.hosts[host].id;
-            let reached = !self.network.is_parted(own, id);
-            reached
+            let is_reachable = !self.network.is_parted(own, id);
+            is_reachable
                 && self.own_handshake_failure(asking, host).is_none()
                 && members(host).any(|it| it == stranger)
         })

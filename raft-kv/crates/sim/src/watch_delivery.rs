@@ -35,9 +35,9 @@ impl Cluster {
             }
         };
         if let Some(batch) = batch {
-            let ended = matches!(batch, WatchBatch::Compacted(_));
+            let is_compacted = matches!(batch, WatchBatch::Compacted(_));
             self.happened.push(ClusterEvent::Watched(key, batch));
-            if ended {
+            if is_compacted {
                 return;
             }
         }

@@ -367,18 +367,18 @@ impl Workload {
                 self.clients[client].busy = None;
                 return self.read(cluster, host, position);
             }
-            Ok(NodeResponse::Applied { revision, answer, .. }) => {
-                if let CommandResponse::Lease { id, .. } = &answer {
+            Ok(NodeResponse::Applied { revision, answer: response, .. }) => {
+                if let CommandResponse::Lease { id, .. } = &response {
                     self.leases.acknowledged(*id, self.history[position].invoked, now)?;
                 }
                 if let (
                     OperationInput::Command(Command::Point(change)),
                     CommandResponse::Point(reply),
-                ) = (&self.history[position].input, &answer)
+                ) = (&self.history[position].input, &response)
                 {
                     self.point_clients.record_response(change, reply);
                 }
-                OperationOutcome::Done(revision, answer)
+                OperationOutcome::Done(revision, response)
             }
             Ok(NodeResponse::Lease(status)) => {
                 self.leases.acknowledged(status.id, self.history[position].invoked, now)?;

@@ -49,8 +49,8 @@ fn mutations_are_found() {
     for mutation in QUICK {
         assert!(FOUND_BY_SIMULATION.contains(&mutation));
         let options = RunOptions { mutation: Some(mutation), ..RunOptions::default() };
-        let found = (0..20).find(|seed| run(*seed, &options).failure.is_some());
-        assert!(found.is_some(), "{mutation:?} was not detected in 20 seeds");
+        let failing_seed = (0..20).find(|seed| run(*seed, &options).failure.is_some());
+        assert!(failing_seed.is_some(), "{mutation:?} was not detected in 20 seeds");
     }
 }
 
@@ -85,6 +85,7 @@ fn all_features_meet_and_keep_their_promises() {
 #[ignore = "slow"]
 fn each_invariant_over_all_features_detects_a_mutation() {
     quiet_panics();
+
     for (mutation, check) in [
         (mutation::RollBackLeasedKeys, "no key outlives its lease"),
         (mutation::RollBackObservedState, "a task's state never goes back"),

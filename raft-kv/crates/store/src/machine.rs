@@ -59,8 +59,8 @@ impl<S: StateStore> StateMachine<S> {
             genesis.cluster.0 != 0 && genesis.member.id.0 != 0,
             "a cluster and its member have IDs"
         );
-        let held = store.view(|view| view.get(Table::Meta, meta::CLUSTER_VERSION))?;
-        assert!(held.is_none(), "a new cluster starts on an empty store");
+        let stored_version = store.view(|view| view.get(Table::Meta, meta::CLUSTER_VERSION))?;
+        assert!(stored_version.is_none(), "a new cluster starts on an empty store");
 
         store.write(initial_records(genesis))?;
         store.flush()

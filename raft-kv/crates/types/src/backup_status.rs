@@ -104,7 +104,8 @@ mod tests {
         let stopped = BackupStatus::default().after(&archived(0)).after(&failed).after(&single);
         assert!(is_overdue(&stopped));
         assert_eq!(stopped.problem.as_deref(), Some("the disk is full"));
-        assert_eq!((stopped.last, stopped.root), (Some(from_millis(150)), root));
+        assert_eq!(stopped.last, Some(from_millis(150)));
+        assert_eq!(stopped.root, root);
 
         for report in [archived(190), BackupReport::ArchiverRetired] {
             let status = stopped.clone().after(&report);

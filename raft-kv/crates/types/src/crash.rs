@@ -48,12 +48,12 @@ points! {
 fn asked() -> Option<&'static (Point, AtomicU32)> {
     static ASKED: OnceLock<Option<(Point, AtomicU32)>> = OnceLock::new();
     let read = || {
-        let asked = crate::mutation::test_variable(VARIABLE)?;
-        let (name, passes) = asked.split_once(':').unwrap_or((&asked, "0"));
+        let wanted_point = crate::mutation::test_variable(VARIABLE)?;
+        let (name, passes) = wanted_point.split_once(':').unwrap_or((&wanted_point, "0"));
 
-        let known = Point::ALL.iter().find(|(known, _)| *known == name);
+        let entry = Point::ALL.iter().find(|(known, _)| *known == name);
         let (_, point) =
-            known.unwrap_or_else(|| panic!("{VARIABLE} names no crash point: {name:?}"));
+            entry.unwrap_or_else(|| panic!("{VARIABLE} names no crash point: {name:?}"));
 
         let passes =
             passes.parse().unwrap_or_else(|_| panic!("{VARIABLE} counts no passes: {passes:?}"));

@@ -56,7 +56,10 @@ mod tests {
     #[test]
     fn durations_are_counted_up_to_the_bound_of_their_bucket() {
         let bounds = Histogram::default().buckets().map(|(bound, _)| bound);
-        assert_eq!((bounds[0], bounds[3], bounds[16]), (0.000_125, 0.001, 8.192));
+        assert_eq!(bounds[0], 0.000_125);
+        assert_eq!(bounds[3], 0.001);
+        assert_eq!(bounds[16], 8.192);
+
         for (nanos, bound) in [
             (0, 0.000_125),
             (125_000, 0.000_125),
@@ -71,9 +74,11 @@ mod tests {
         ] {
             let histogram = Histogram::default();
             histogram.clone().record(Duration::from_nanos(nanos));
+
             let filled: Vec<_> =
                 histogram.buckets().into_iter().filter(|(_, count)| *count > 0).collect();
-            assert_eq!((filled, histogram.sum()), (vec![(bound, 1)], Duration::from_nanos(nanos)));
+            assert_eq!(filled, vec![(bound, 1)]);
+            assert_eq!(histogram.sum(), Duration::from_nanos(nanos));
         }
     }
 }

@@ -238,8 +238,12 @@ mod tests {
     fn a_short_name_selects_no_node_by_its_id() {
         let nodes = [(NodeId(0xbe8f_0000_0000_0001), "a"), (NodeId(0xc172_8abd_0000_0002), "b")];
         let check = |given, expect: &[&str]| {
-            let found = NodeId::select(given, &nodes, |(id, name)| (*id, name));
-            assert_eq!(Vec::from_iter(found.into_iter().map(|(_, name)| *name)), expect, "{given}");
+            let matching = NodeId::select(given, &nodes, |(id, name)| (*id, name));
+            assert_eq!(
+                Vec::from_iter(matching.into_iter().map(|(_, name)| *name)),
+                expect,
+                "{given}"
+            );
         };
         check("b", &["b"]);
         check("c", &[]);

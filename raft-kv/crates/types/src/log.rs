@@ -176,6 +176,7 @@ mod tests {
         let ids = |digits: &str| {
             Vec::from_iter(digits.bytes().map(|digit| NodeId((digit - b'0').into())))
         };
+
         // The voters, the members that count, and whether they are a quorum.
         for (voters, counted, expect) in [
             ("1", "1", true),

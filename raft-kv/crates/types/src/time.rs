@@ -122,6 +122,7 @@ mod tests {
             assert_eq!(to_millis(from_millis(number)), number);
         }
         let time = SystemTime::UNIX_EPOCH + Duration::new(2, 3_999_999);
-        assert_eq!((to_seconds(time), to_millis(time)), (2, 2_003));
+        assert_eq!(to_seconds(time), 2);
+        assert_eq!(to_millis(time), 2_003);
     }
 }

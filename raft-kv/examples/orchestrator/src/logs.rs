@@ -154,23 +154,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("a.log");
         File::create(&log).unwrap();
+
         let (output, mut task) = io::pipe().unwrap();
         let path = log.clone();
         let writer = thread::spawn(move || write(&output, &path, 100));
+
         let mut reader = LogReader::open(log.clone(), 1).unwrap();
         let lines: Vec<String> = (0..100).map(|number| format!("line {number}\n")).collect();
+
         for line in &lines {
             task.write_all(line.as_bytes()).unwrap();
             let read = std::iter::repeat_with(|| reader.lines(true).unwrap())
                 .find(|lines| !lines.is_empty());
             assert_eq!(read.unwrap(), [line.as_bytes()]);
         }
+
         task.write_all(b"the end").unwrap();
         drop(task);
         writer.join().unwrap().unwrap();
+
         let last =
             |count| LogReader::open(log.clone(), count).unwrap().lines(false).unwrap().concat();
         assert_eq!(String::from_utf8(last(2)).unwrap(), "line 99\nthe end");
+
         // The previous log is full.
         let all = lines.concat() + "the end";
         assert_eq!(

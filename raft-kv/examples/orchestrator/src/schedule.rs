@@ -236,12 +236,12 @@ impl<'a> Slot<'a> {
             let is_drained =
                 node.flatten().is_some_and(|node| node.availability == Availability::Drain);
             let has_current_spec = task.spec == *run;
-            let ended = task.has_ended();
+            let has_ended = task.has_ended();
 
             slot.had_other_spec |= !has_current_spec;
             match () {
-                () if ended && has_current_spec && task.node.is_some() => slot.ended.push(task),
-                () if ended => {}
+                () if has_ended && has_current_spec && task.node.is_some() => slot.ended.push(task),
+                () if has_ended => {}
                 () if task.desired > TaskState::Running => slot.is_stopping |= is_reachable,
                 () if !is_reachable || is_drained => {
                     slot.lost.push(task);
@@ -400,11 +400,11 @@ fn kept_tasks(service: &Service) -> usize {
 
 /// Deletes all finished tasks except for the newest `kept`.
 fn trim_history(tasks: &[&Task], kept: usize, decision: &mut Decision) {
-    let mut ended = Vec::from_iter(tasks.iter().filter(|task| task.has_ended()));
-    ended.sort_by_key(|task| Reverse(task.created));
+    let mut ended_tasks = Vec::from_iter(tasks.iter().filter(|task| task.has_ended()));
+    ended_tasks.sort_by_key(|task| Reverse(task.created));
     decision
         .changes
-        .extend(ended.iter().skip(kept).map(|task| Change::DeleteTask(task.id.clone())));
+        .extend(ended_tasks.iter().skip(kept).map(|task| Change::DeleteTask(task.id.clone())));
 }
 
 /// Whether a new task of the service can be placed on this node now.

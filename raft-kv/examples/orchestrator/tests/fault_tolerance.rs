@@ -30,9 +30,9 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     test_kit::wait_for(what, TIMEOUT, || Ok(look())).unwrap()
 }
 
-fn orchestrator(words: &[String]) -> Command {
+fn orchestrator(args: &[String]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_orchestrator"));
-    command.args(words);
+    command.args(args);
     command
 }
 
@@ -42,24 +42,28 @@ impl TestCluster {
         let dir = tempfile::tempdir().unwrap();
         let (managers, workers) = (vec![], vec![]);
         let mut cluster = Self { dir, managers, workers, authority: vec![], entries: vec![] };
+
         for number in 0..size {
             let (listen, etcd) =
                 (free_addr().unwrap().to_string(), free_addr().unwrap().to_string());
-            let mut words = vec!["manager".to_owned(), "--heartbeat".into(), HEARTBEAT_MS.into()];
-            words.extend([
+            let mut args = vec!["manager".to_owned(), "--heartbeat".into(), HEARTBEAT_MS.into()];
+            args.extend([
                 "--data-dir".into(),
                 cluster.path(&format!("m{number}")).display().to_string(),
             ]);
-            words.extend(["--listen".into(), listen.clone(), "--etcd".into(), etcd.clone()]);
+            args.extend(["--listen".into(), listen.clone(), "--etcd".into(), etcd.clone()]);
+
             if number > 0 {
-                words.extend(["--join".into(), cluster.authority[0].clone()]);
-                words.extend(["--token-file".into(), cluster.token_file("manager")]);
+                args.extend(["--join".into(), cluster.authority[0].clone()]);
+                args.extend(["--token-file".into(), cluster.token_file("manager")]);
             }
-            cluster.managers.push((words, None));
+
+            cluster.managers.push((args, None));
             cluster.authority.push(listen);
             cluster.entries.push(etcd);
             cluster.start_manager(number);
         }
+
         // Otherwise a single worker might receive all tasks.
         cluster.add_workers(2);
         cluster
@@ -71,8 +75,8 @@ impl TestCluster {
         for number in self.workers.len()..self.workers.len() + count {
             let dir = self.path(&format!("w{number}")).display().to_string();
             let entries = self.entries.join(",");
-            let words = ["worker", "--data-dir", &dir, "--token-file", &token, "--entry", &entries];
-            self.workers.push((words.map(str::to_owned).into(), None));
+            let args = ["worker", "--data-dir", &dir, "--token-file", &token, "--entry", &entries];
+            self.workers.push((args.map(str::to_owned).into(), None));
             self.start_worker(number);
         }
 
@@ -140,8 +144,8 @@ impl TestCluster {
         self.dir.path().join(name)
     }
 
-    fn start(&self, name: String, words: &[String]) -> Process {
-        Process::start_in(self.dir.path(), &name, &orchestrator(words)).unwrap()
+    fn start(&self, name: String, args: &[String]) -> Process {
+        Process::start_in(self.dir.path(), &name, &orchestrator(args)).unwrap()
     }
 
     fn start_manager(&mut self, number: usize) {
@@ -159,16 +163,15 @@ impl TestCluster {
     }
 
     /// Runs a command against a manager. Returns its output.
-    fn print(&self, manager: usize, words: &[&str]) -> Result<String, String> {
-        let mut words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        words
-            .extend(["--data-dir".into(), self.path(&format!("m{manager}")).display().to_string()]);
-        Ok(run(&orchestrator(&words), &[])?.success()?)
+    fn print(&self, manager: usize, args: &[&str]) -> Result<String, String> {
+        let mut args: Vec<String> = args.iter().map(|word| (*word).to_owned()).collect();
+        args.extend(["--data-dir".into(), self.path(&format!("m{manager}")).display().to_string()]);
+        Ok(run(&orchestrator(&args), &[])?.success()?)
     }
 
     /// Runs a command against a manager. Returns one JSON value per line of output.
-    fn run(&self, manager: usize, words: &[&str]) -> Result<Vec<Value>, String> {
-        let printed = self.print(manager, &[words, &["--json"]].concat())?;
+    fn run(&self, manager: usize, args: &[&str]) -> Result<Vec<Value>, String> {
+        let printed = self.print(manager, &[args, &["--json"]].concat())?;
         printed
             .lines()
             .map(|line| serde_json::from_str(line).map_err(|error| error.to_string()))

@@ -300,20 +300,20 @@ impl ArchiveDir {
         key: Option<&BackupKey>,
         cluster: ClusterId,
     ) -> Result<ArchiveTail, BackupError> {
-        let found = self.verify(entry, key).await?;
-        if found.info.cluster != cluster {
+        let report = self.verify(entry, key).await?;
+        if report.info.cluster != cluster {
             let why = format!(
                 "it belongs to cluster {}, not to {cluster}; choose another location",
-                found.info.cluster
+                report.info.cluster
             );
             return Err(refused(&self.dir, why));
         }
 
-        if ArchiveFile::of(&found.info, entry.tag) != entry {
+        if ArchiveFile::of(&report.info, entry.tag) != entry {
             let why = "its header does not match its name";
             return Err(StorageFailure::damaged(entry.name(), why).into());
         }
-        Ok(ArchiveTail { entry, digest: found.digest })
+        Ok(ArchiveTail { entry, digest: report.digest })
     }
 
     /// Writes the next file with changes.
@@ -542,9 +542,11 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let runtime =
             tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+
         runtime.block_on(async {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
+
             let mut archive = ArchiveDir::open(temp_dir.path().into()).unwrap();
             let entry = ArchiveFile::of(&BackupInfo { revision: 1, ..Default::default() }, None);
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
@@ -553,15 +555,18 @@ mod tests {
                 BackupInfo { since: 1, revision: 2, ..Default::default() },
                 vec![Bytes::from("change")],
             );
+
             tokio::select! {
                 biased;
                 _ = archive.close(&mut tail, changes, None, &mut on_event) => unreachable!(),
                 () = std::future::ready(()) => {}
             }
+
             drop((archive, release));
             // The only thread runs its tasks in order.
             tokio::task::spawn_blocking(|| ()).await.unwrap();
         });
+
         assert!(Catalog::read(&temp_dir.path().into()).unwrap().is_empty());
     }
 }

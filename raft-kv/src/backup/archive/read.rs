@@ -156,10 +156,10 @@ pub fn verify_archive(
     let dir = &dir.into();
     loop {
         let listing = read(dir, key)?;
-        let found = verified(dir, &listing, key);
+        let report = verified(dir, &listing, key);
         // Repeat if the archiver has removed files in the meantime.
-        if found.is_ok() || !listing.catalog.lacks(&Catalog::read(dir)?) {
-            return found;
+        if report.is_ok() || !listing.catalog.lacks(&Catalog::read(dir)?) {
+            return report;
         }
     }
 }
@@ -189,8 +189,8 @@ impl<'a> FileVerifier<'a> {
     }
 
     fn verify(&mut self, entry: ArchiveFile) -> Result<BackupSummary, BackupError> {
-        let found = verify_backup(Catalog::file(self.dir, entry), self.key)?;
-        let info = &found.info;
+        let report = verify_backup(Catalog::file(self.dir, entry), self.key)?;
+        let info = &report.info;
         if ArchiveFile::of(info, entry.tag) != entry {
             return Err(damaged(self.dir, entry, "its header does not match its name"));
         }
@@ -200,12 +200,12 @@ impl<'a> FileVerifier<'a> {
             return Err(damaged(self.dir, entry, why));
         }
 
-        self.file_bytes += found.file_bytes;
+        self.file_bytes += report.file_bytes;
         if entry.to >= self.newest {
             self.newest = entry.to;
             self.needs_key = info.needs_key;
         }
-        Ok(found)
+        Ok(report)
     }
 }
 
@@ -238,21 +238,22 @@ fn verified(
     let mut files = FileVerifier::new(dir, key);
     let mut digests = DigestsByEnd::new();
     for &entry in &catalog.fulls {
-        let found = files.verify(entry)?;
-        digests.entry(entry.to).or_default().push(found.digest);
+        let report = files.verify(entry)?;
+        digests.entry(entry.to).or_default().push(report.digest);
     }
 
     let mut breaks = Vec::new();
     let mut last_break = None::<Position>;
     for &entry in &catalog.changes {
-        let found = files.verify(entry)?;
+        let report = files.verify(entry)?;
         // The files that lead to the first full backup were removed as obsolete.
         let needs_predecessor = entry.since > first.to;
-        if needs_predecessor && let Some(why) = break_before(entry, &found.info.follows, &digests) {
+        if needs_predecessor && let Some(why) = break_before(entry, &report.info.follows, &digests)
+        {
             breaks.push(why);
             last_break = last_break.max(Some(entry.since));
         }
-        digests.entry(entry.to).or_default().push(found.digest);
+        digests.entry(entry.to).or_default().push(report.digest);
     }
 
     // A missing end comes first, because the error for a break says that the end can be restored.

@@ -69,11 +69,13 @@ async fn only_matching_certificates_are_accepted() {
     let bench = SignerTest::new();
     let good = bench.answer(&bench.subject, &bench.key.public());
     bench.ask(&good, Duration::from_secs(20)).await.unwrap();
+
     // The command may read or ignore its input, and write anything to standard error.
     bench
         .ask(&format!("cat >/dev/null; echo hello >&2; {good}"), Duration::from_secs(20))
         .await
         .unwrap();
+
     bench.refused(&format!("{good}; {good}"), "several").await;
     bench.refused(&format!("{good}; exit 3"), "failed").await;
     bench.refused("kill -9 $$", "failed").await;
@@ -89,6 +91,7 @@ async fn only_matching_certificates_are_accepted() {
     bench.refused("printf -- '-----BEGIN CERTIFICATE-----\\n!\\n'", "PEM").await;
     bench.refused("yes", "exceeds 65536 bytes").await;
     bench.refused("head -c 65537 /dev/zero", "exceeds 65536 bytes").await;
+
     let other = Subject { node: NodeId(2), ..bench.subject.clone() };
     bench.refused(&bench.answer(&other, &bench.key.public()), "subject").await;
     let client = Subject { role: Role::Worker, ..bench.subject.clone() };
@@ -161,8 +164,10 @@ async fn request_contains_all_fields() {
     let bench = SignerTest::new();
     let path = bench.temp_dir.path().join("request");
     bench.refused(&format!("cat >{}", path.display()), "does not contain").await;
+
     let request = std::fs::read_to_string(&path).unwrap();
     assert_eq!(request.lines().count(), 1);
+
     let has = |part: &str| assert!(request.contains(part), "no {part} in {request}");
     has(r#"{"version":1,"kind":"leaf","csr_pem":"-----BEGIN CERTIFICATE REQUEST-----\n"#);
     has(
@@ -172,6 +177,7 @@ async fn request_contains_all_fields() {
     has(r#""subject_alt_names":"DNS:raft-kv,IP:10.0.0.1,DNS:kv.example""#);
     has(r#""extended_key_usage":"clientAuth,serverAuth""#);
     has(r#""cluster":"0000000000000007","node":"0000000000000001","role":"manager"}"#);
+
     let der = |field: &str| {
         let (_, rest) = request.split_once(&format!("\"{field}\":\"")).unwrap();
         ::pem::parse(rest.split('"').next().unwrap().replace("\\n", "\n")).unwrap().into_contents()

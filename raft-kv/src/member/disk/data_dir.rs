@@ -16,7 +16,7 @@ use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 
-use super::etcd_guard::{ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, keep_etcd_out};
+use super::etcd_guard::{ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, write_etcd_guard_file};
 use super::files::{failed, make_dir, unless_missing};
 use super::keyring_file::KEYRING_FILE;
 use super::keystore::Keystore;
@@ -353,7 +353,7 @@ impl DataDir {
     /// Replaces the `node` file.
     pub(crate) fn write_config(&self, node: &NodeConfig) -> Result<(), StorageFailure> {
         write_config_in(&self.path, node)?;
-        keep_etcd_out(&self.path)
+        write_etcd_guard_file(&self.path)
     }
 }
 
@@ -478,7 +478,8 @@ mod tests {
         let dir = DataDir::open_vacant(&path).unwrap();
         dir.repair_modes().unwrap();
         let notes = fs::metadata(path.join("notes")).unwrap().permissions().mode() & 0o777;
-        assert_eq!((mode(), notes), (0o755, 0o644), "other users may need them");
+        assert_eq!(mode(), 0o755, "other users may need them");
+        assert_eq!(notes, 0o644, "other users may need them");
         drop(dir);
 
         fs::remove_file(path.join("notes")).unwrap();

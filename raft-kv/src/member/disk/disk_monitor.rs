@@ -122,10 +122,10 @@ impl DiskMonitor {
         let (free, total) = match &self.source {
             FreeSpace::Custom(free) => (free(), u64::MAX),
             FreeSpace::FileSystem => {
-                let found = rustix::fs::statvfs(&self.dir)?;
+                let stats = rustix::fs::statvfs(&self.dir)?;
                 (
-                    found.f_bavail.saturating_mul(found.f_frsize),
-                    found.f_blocks.saturating_mul(found.f_frsize),
+                    stats.f_bavail.saturating_mul(stats.f_frsize),
+                    stats.f_blocks.saturating_mul(stats.f_frsize),
                 )
             }
         };

@@ -22,7 +22,7 @@ const GUARD_TEXT: &[u8] =
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn keep_etcd_out(data_dir: &Path) -> Result<(), StorageFailure> {
+pub fn write_etcd_guard_file(data_dir: &Path) -> Result<(), StorageFailure> {
     let guard = data_dir.join(ETCD_DIR);
     if guard.exists() { Ok(()) } else { write_private(&guard, GUARD_TEXT) }
 }

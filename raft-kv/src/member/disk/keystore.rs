@@ -314,9 +314,9 @@ impl Keystore {
         let path = self.dir.join("cert").join("key.pem");
         let open = self.open.lock();
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let known = open.content.node_keys.iter().any(|key| text == key_text(key));
+        let is_known_key = open.content.node_keys.iter().any(|key| text == key_text(key));
         match &open.stored_key {
-            StoredMemberKey::Clear(_) if !certified || known => Ok(()),
+            StoredMemberKey::Clear(_) if !certified || is_known_key => Ok(()),
             StoredMemberKey::Clear(_) => {
                 let what = "it is missing or damaged; the next start restores it from the keyring";
                 Err(Problem::spare(&path, None, what))
@@ -435,7 +435,8 @@ mod tests {
         assert!(!refused(None));
         assert!(refused(Some(&other)));
         let again = Keystore::open(dir.path(), Some(&key)).unwrap();
-        assert_eq!((again.load().unwrap(), again.version()), (credentials.clone(), 1));
+        assert_eq!(again.load().unwrap(), credentials.clone());
+        assert_eq!(again.version(), 1);
         assert_eq!(again.keyring().handed(), keys);
 
         // Replace the unlock key, then remove it.
@@ -481,11 +482,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cert = dir.path().join("cert");
         fs::create_dir(&cert).unwrap();
+
         let (old, new) = (credentials(), credentials());
         let keystore =
             Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.save(&new).unwrap();
+
         let (before, after) = (old.to_pem(), new.to_pem());
         for (chain, key, expect) in [
             (&before.cert, &before.key, &old.chain),
@@ -507,7 +510,8 @@ mod tests {
         keystore.add(&[DataKey::generate(2), DataKey::generate(2)]).unwrap();
         keystore.activate(2).unwrap();
         let again = Keystore::open(dir.path(), None).unwrap().keyring();
-        assert_eq!((again.active(), again.open("a", &first).unwrap()), (2, b"1".to_vec()));
+        assert_eq!(again.active(), 2);
+        assert_eq!(again.open("a", &first).unwrap(), b"1".to_vec());
         keystore.forget_before(2).unwrap();
         let again = Keystore::open(dir.path(), None).unwrap().keyring();
         assert!(again.open("a", &first).is_err() && !again.holds(1) && again.holds(2));

@@ -48,8 +48,8 @@ pub(crate) fn refresh(dir: &Path) -> Result<(), StorageFailure> {
     let mut files = Vec::new();
     for name in COPIED {
         let copy = || copies.iter().find(|(of, _)| of == name).map(|(_, bytes)| bytes.clone());
-        let taken = if damaged_files.contains(&name) { copy() } else { read_original(dir, name) };
-        files.extend(taken.map(|bytes| (name.to_owned(), bytes)));
+        let result = if damaged_files.contains(&name) { copy() } else { read_original(dir, name) };
+        files.extend(result.map(|bytes| (name.to_owned(), bytes)));
     }
 
     if before.as_ref() == Some(&files) {

@@ -142,7 +142,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&StateDb) -> Result<T, StorageFailure> + Send + 'static,
 ) -> Result<T, Error> {
     let state = state.clone();
-    let done =
+    let result =
         tokio::task::spawn_blocking(move || work(&state)).await.expect("RocksDB does not panic");
-    done.map_err(|failed| Error::Stopped(failed.to_string()))
+    result.map_err(|failed| Error::Stopped(failed.to_string()))
 }

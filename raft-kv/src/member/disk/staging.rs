@@ -18,7 +18,7 @@ use raft_kv_formats::node_config::NODE_FILE;
 use raft_kv_pki::write_private;
 use raft_kv_types::error::StorageFailure;
 
-use super::etcd_guard::keep_etcd_out;
+use super::etcd_guard::write_etcd_guard_file;
 use super::files::{failed, make_dir, remove_dir, sync_dir};
 use super::keyring_file::KEYRING_FILE;
 use super::metadata_copies::COPIES_FILE;
@@ -173,7 +173,7 @@ pub(crate) fn finish_installation(data_dir: &Path) -> Result<(), StorageFailure>
 
     while move_next_part(data_dir)? {}
 
-    keep_etcd_out(data_dir)?;
+    write_etcd_guard_file(data_dir)?;
     remove_dir(&data_dir.join(COMMITTED_DIR))?;
     sync_dir(data_dir)
 }

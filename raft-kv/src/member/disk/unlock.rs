@@ -69,13 +69,13 @@ async fn wait(dir: &Path) -> Result<Keystore, DataDirError> {
                 .parse::<UnlockKey>()
                 .map_err(DataDirError::from)
                 .and_then(|key| Keystore::open(dir, Some(&key)));
-            let answer = match &keystore {
+            let response = match &keystore {
                 Ok(_) => OPENED.to_owned(),
                 Err(error) => error.to_string(),
             };
 
             // Errors are ignored, because the client may have disconnected.
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
             let _ = stream.shutdown().await;
             Some(keystore)
         };
@@ -96,9 +96,11 @@ async fn wait(dir: &Path) -> Result<Keystore, DataDirError> {
 pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), DataDirError> {
     let wrong = |why: &str| Err(DataDirError::unusable(data_dir, why));
     match ask(data_dir, &key.to_text()).await {
-        Ok(answer) if answer == OPENED => Ok(()),
-        Ok(answer) if answer.is_empty() => wrong("the member does not respond"),
-        Ok(answer) if answer != RUNNING => Err(Rejection::invalid("unlock key", answer).into()),
+        Ok(response) if response == OPENED => Ok(()),
+        Ok(response) if response.is_empty() => wrong("the member does not respond"),
+        Ok(response) if response != RUNNING => {
+            Err(Rejection::invalid("unlock key", response).into())
+        }
         _ => {
             wrong("no member is waiting to be unlocked; it may be running already, or not started")
         }
@@ -108,14 +110,14 @@ pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), DataDirError
 /// Sends a request to the socket. The response is empty if there is none in time.
 async fn ask(data_dir: &Path, request: &str) -> std::io::Result<String> {
     let mut stream = local_socket::connect(data_dir, UNLOCK_SOCKET).await?;
-    let mut answer = String::new();
-    let asked = async {
+    let mut response = String::new();
+    let exchange = async {
         stream.write_all(request.as_bytes()).await?;
         stream.shutdown().await?;
-        (&mut stream).take(4096).read_to_string(&mut answer).await
+        (&mut stream).take(4096).read_to_string(&mut response).await
     };
-    let is_complete = matches!(tokio::time::timeout(TIMEOUT, asked).await, Ok(Ok(_)));
-    Ok(if is_complete { answer } else { String::new() })
+    let is_complete = matches!(tokio::time::timeout(TIMEOUT, exchange).await, Ok(Ok(_)));
+    Ok(if is_complete { response } else { String::new() })
 }
 
 /// Responds on the socket of a running member. `current` returns the unlock key, if there is one.

@@ -90,8 +90,13 @@ pub(crate) struct TaskRegistry {
 impl TaskRegistry {
     pub(crate) fn new(runtime: &Arc<NodeRuntime>) -> Self {
         let leadership = runtime.leadership();
-        let ended = runtime.ended();
-        Self { runtime: Arc::downgrade(runtime), leadership, ended, tasks: Mutex::default() }
+        let runtime_ended = runtime.ended();
+        Self {
+            runtime: Arc::downgrade(runtime),
+            leadership,
+            ended: runtime_ended,
+            tasks: Mutex::default(),
+        }
     }
 
     /// The running tasks by name, each with its failure if it is failing.

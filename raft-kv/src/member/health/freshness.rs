@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::tests::support::block_on;
 
-    /// How long a new stream stays at a member that lags or not; `None` for good.
+    /// Returns how long a new stream stays on a member, or `None` if it is never moved.
     fn stream_duration(lags: bool) -> Option<u64> {
         block_on(async {
             tokio::time::pause();

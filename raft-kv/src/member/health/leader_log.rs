@@ -21,7 +21,7 @@ use crate::member::network::membership::LEADERLESS_TIMEOUT;
 /// that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 /// A member is logged as not responding after this time. A restart is usually quicker.
-const SILENCE: Duration = Duration::from_secs(10);
+const LOG_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
 /// The background task that writes these lines.
 pub(crate) struct LeaderLogger {
@@ -199,7 +199,7 @@ impl ResponseLog {
 struct LastActive(BTreeMap<NodeId, Instant>);
 
 impl LastActive {
-    /// Returns the `members` that have not been `active` for [`SILENCE`]. A new one counts
+    /// Returns the `members` that have not been `active` for [`LOG_UNRESPONSIVE_AFTER`]. A new one counts
     /// as active now.
     fn inactive(&mut self, now: Instant, members: &[NodeId], active: &[NodeId]) -> Vec<NodeId> {
         self.0.retain(|id, _| members.contains(id));
@@ -208,7 +208,7 @@ impl LastActive {
             let last = self.0.entry(*id).or_insert(now);
             if active.contains(id) {
                 *last = now;
-            } else if now.saturating_duration_since(*last) >= SILENCE {
+            } else if now.saturating_duration_since(*last) >= LOG_UNRESPONSIVE_AFTER {
                 inactive.push(*id);
             }
         }
@@ -268,8 +268,10 @@ mod tests {
         let mut lines = |seconds, others: &[NodeId], active: &[NodeId]| {
             log.next_lines(start + Duration::from_secs(seconds), others, active)
         };
+
         let both = [ME, OTHER];
         assert_eq!(lines(0, &both, &both), []);
+
         // A restart.
         assert_eq!(lines(5, &both, &[ME]), []);
         assert_eq!(lines(6, &both, &both), []);
@@ -277,10 +279,12 @@ mod tests {
         assert_eq!(lines(60, &both, &[ME]), []);
         assert_eq!(lines(61, &both, &both), [(OTHER, true)]);
         assert_eq!(lines(62, &both, &both), []);
+
         // A removed member.
         assert_eq!(lines(72, &both, &[ME]), [(OTHER, false)]);
         assert_eq!(lines(73, &[ME], &[ME]), []);
         assert_eq!(lines(74, &both, &both), []);
+
         // Lines are omitted, but not the last state.
         let many: Vec<NodeId> = (1..=14).map(NodeId).collect();
         assert_eq!(lines(200, &many, &many), []);

@@ -52,11 +52,11 @@ pub(crate) fn detect_addr(listen: SocketAddr) -> Result<String, Error> {
             Advice::AdvertiseAddr
         )))),
         _ => {
-            let found: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let why = format!(
                 "it can't be derived from the listen address {listen}, because this machine has \
                  several addresses: {}; set it with {advertise_addr}",
-                found.join(", "),
+                addresses.join(", "),
                 advertise_addr = Advice::AdvertiseAddr
             );
             Err(Rejection::invalid("advertise address", why).into())
@@ -178,10 +178,10 @@ mod tests {
     #[test]
     fn advertised_addresses_are_derived_or_required() {
         let check = |listen: &str, advertise: Option<&str>, expect: Result<&str, &str>| {
-            let got = advertised(listen.parse().unwrap(), advertise);
+            let result = advertised(listen.parse().unwrap(), advertise);
             match expect {
-                Ok(addr) => assert_eq!(got.unwrap(), addr),
-                Err(part) => assert!(got.unwrap_err().to_string().contains(part)),
+                Ok(addr) => assert_eq!(result.unwrap(), addr),
+                Err(part) => assert!(result.unwrap_err().to_string().contains(part)),
             }
         };
         check("127.0.0.1:5", None, Ok("127.0.0.1:5"));

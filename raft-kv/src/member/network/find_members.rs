@@ -54,27 +54,27 @@ pub(crate) async fn find_members(
 }
 
 async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints: &[String]) {
-    let given = endpoints.iter().map(|addr| (None, addr.clone()));
-    let known = others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
+    let given_peers = endpoints.iter().map(|addr| (None, addr.clone()));
+    let known_peers = others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
     let request = call::MemberAddresses(others.addresses_for_others());
 
-    let mut asked = JoinSet::new();
-    for (id, addr) in given.chain(known) {
+    let mut queries = JoinSet::new();
+    for (id, addr) in given_peers.chain(known_peers) {
         let endpoint = endpoint.clone();
         let request = request.clone();
         #[expect(clippy::disallowed_methods, reason = "this function waits for the results")]
-        asked.spawn(async move {
+        queries.spawn(async move {
             let answered = send_request(endpoint.connect_to(&addr, id), request, TIMEOUT).await;
             (id.is_none().then_some(addr), answered)
         });
     }
 
-    while let Some(answered) = asked.join_next().await {
+    while let Some(answered) = queries.join_next().await {
         match answered {
-            Ok((given, Ok(mut addresses))) => {
+            Ok((given_peers, Ok(mut addresses))) => {
                 // An address that the operator has given works from here, whereas the advertised
                 // address may not.
-                if let (Some((_, advertised)), Some(addr)) = (addresses.first_mut(), given) {
+                if let (Some((_, advertised)), Some(addr)) = (addresses.first_mut(), given_peers) {
                     *advertised = addr;
                 }
                 let responder = addresses.first().map(|(id, _)| *id);

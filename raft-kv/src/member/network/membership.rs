@@ -57,19 +57,19 @@ pub(crate) async fn detect_removal(
             Err(_) => {}
         }
 
-        let known =
+        let known_peers =
             transport.others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
-        let mut asked = JoinSet::new();
-        for (id, addr) in known.chain(endpoints.iter().map(|addr| (None, addr.clone()))) {
+        let mut queries = JoinSet::new();
+        for (id, addr) in known_peers.chain(endpoints.iter().map(|addr| (None, addr.clone()))) {
             let endpoint = endpoint.clone();
             #[expect(clippy::disallowed_methods, reason = "this function waits for the results")]
-            asked.spawn(async move {
+            queries.spawn(async move {
                 (id.is_some() && reports_removal(&endpoint, &addr, id).await)
                     || reports_removal(&endpoint, &addr, None).await
             });
         }
 
-        while let Some(is_removed) = asked.join_next().await {
+        while let Some(is_removed) = queries.join_next().await {
             if matches!(is_removed, Ok(true)) {
                 return member.runtime.fail(Error::Stopped(removed_message()));
             }

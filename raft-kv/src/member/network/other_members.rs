@@ -25,8 +25,8 @@ impl OtherMembers {
     /// A connection for requests to the member `id`. It is expected at `addr`, unless it is
     /// connected at another address. Fails if another member responds there.
     pub(crate) async fn dialer(&self, addr: &str, id: NodeId) -> Result<MemberConnection, Error> {
-        let known = self.peers.addresses().remove(&id);
-        self.endpoint.connect_to(known.as_deref().unwrap_or(addr), Some(id)).await
+        let recorded_addr = self.peers.addresses().remove(&id);
+        self.endpoint.connect_to(recorded_addr.as_deref().unwrap_or(addr), Some(id)).await
     }
 
     /// The addresses at which the other members were reached last, or are expected.

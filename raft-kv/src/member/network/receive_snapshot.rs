@@ -82,14 +82,14 @@ async fn receive_files(
     tracing::info!(%from, index, bytes = incoming.bytes, "receiving a snapshot");
 
     let transfer = member.transfers.receive(from);
-    let mut ended = member.runtime.ended();
+    let mut runtime_ended = member.runtime.ended();
     let mut check_file = |file: &Path| checks.at(file);
     let receive = incoming.receive_into(dir, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file);
     let received = tokio::select! {
         received = receive => received,
         // The member has ended and can't install the snapshot. Dropping the connection stops the
         // transfer.
-        _ = ended.wait_for(Option::is_some) => Err(Error::NotDone(NotDone::ShuttingDown).into()),
+        _ = runtime_ended.wait_for(Option::is_some) => Err(Error::NotDone(NotDone::ShuttingDown).into()),
     };
 
     let (bytes, reused, took) = transfer.totals();
@@ -164,8 +164,8 @@ fn damage_in(file: &Path) -> Option<Problem> {
     if !is_data_file(file) {
         return None;
     }
-    let found = check_files(&[file.to_owned()], &mut |_| true).unwrap_or_default();
-    found.into_iter().find(|problem| problem.severity >= Severity::Unseen)
+    let problems = check_files(&[file.to_owned()], &mut |_| true).unwrap_or_default();
+    problems.into_iter().find(|problem| problem.severity >= Severity::Unseen)
 }
 
 /// Removes a partly received snapshot after [`limits::PARTIAL_SNAPSHOT_RETENTION`], unless another

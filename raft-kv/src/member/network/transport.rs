@@ -309,9 +309,9 @@ impl OutgoingSnapshot {
     }
 
     async fn member_ended(&self) {
-        let ended = self.member.upgrade().map(|member| member.runtime.ended());
-        match ended {
-            Some(mut ended) => drop(ended.wait_for(Option::is_some).await),
+        let runtime_ended = self.member.upgrade().map(|member| member.runtime.ended());
+        match runtime_ended {
+            Some(mut runtime_ended) => drop(runtime_ended.wait_for(Option::is_some).await),
             None => std::future::pending().await,
         }
     }

@@ -448,7 +448,7 @@ impl AuditLog {
     /// Returns the name to log for a login attempt. Unknown names are not logged, because people
     /// sometimes type their password in place of their name.
     fn user_label(&self, name: &str) -> String {
-        let known = self.member.read(|view| raft_kv_store::auth::user(view, name));
-        if matches!(known, Ok(Some(_))) { name.to_owned() } else { "unknown user".into() }
+        let user = self.member.read(|view| raft_kv_store::auth::user(view, name));
+        if matches!(user, Ok(Some(_))) { name.to_owned() } else { "unknown user".into() }
     }
 }

@@ -103,6 +103,7 @@ impl AuditLog {
         let expect = usize::from(request.policy().audit.is_some());
         assert_eq!(lines.len(), expect, "{request:?}: {answered:?}, {lines:?}");
         let line = lines.into_iter().next()?;
+
         let result = match answered {
             Ok(_) => "ok".to_owned(),
             Err(Error::Unknown(_)) => "unknown".to_owned(),
@@ -112,6 +113,7 @@ impl AuditLog {
             !line.get("result").is_empty() && result.starts_with(line.get("result")),
             "{line:?}"
         );
+
         let is_name =
             |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
         assert!(
@@ -119,6 +121,7 @@ impl AuditLog {
             "{request:?}: {line:?}"
         );
         assert!(!line.get("caller").is_empty() && !line.get("from").is_empty(), "{line:?}");
+
         Some(line)
     }
 }
@@ -147,14 +150,17 @@ async fn every_administrative_request_has_one_line_without_secrets() {
     let (log, _guard) = AuditLog::start();
     let dir = tempfile::tempdir().unwrap();
     let node = member(dir.path()).await;
+
     let token: JoinToken = node.client().join_token(Role::Client).await.unwrap().parse().unwrap();
-    let given = token.secret.to_text();
-    let (mut secrets, mut lines) = (vec![given.clone()], log.take());
+    let secret_text = token.secret.to_text();
+    let (mut secrets, mut lines) = (vec![secret_text.clone()], log.take());
+
     for caller in [Caller::Anonymous, Caller::Administrator] {
         let client =
             node.local().acting_as(caller.clone()).client().with_timeout(Duration::from_secs(5));
-        for request in sample_requests(OTHER, &given) {
+        for request in sample_requests(OTHER, &secret_text) {
             node.service().audit.limits.reset();
+
             let answered = client.call(request.clone()).await;
             secrets.extend(secret_in(&answered));
             let Some(line) = log.check(&request, &answered) else { continue };
@@ -164,12 +170,14 @@ async fn every_administrative_request_has_one_line_without_secrets() {
             lines.push(line);
         }
     }
+
     assert!(secrets.len() > 2, "a token and an unlock key were returned");
     for line in &lines {
         let leaked =
             secrets.iter().any(|secret| line.fields.values().any(|text| text.contains(secret)));
         assert!(!leaked, "{line:?}");
     }
+
     node.shutdown().await.unwrap();
 }
 
@@ -256,7 +264,8 @@ async fn failed_logins_are_logged_without_passwords() {
     }
     let (_, token) = client.authenticate("root", "tr0ub4dor").await.unwrap();
     let line = log.take_one();
-    assert_eq!((line.level, line.get("result")), (Level::INFO, "ok"));
+    assert_eq!(line.level, Level::INFO);
+    assert_eq!(line.get("result"), "ok");
     assert!(!format!("{line:?}").contains(&token), "{line:?}");
 
     // Further failures are only counted.
@@ -276,9 +285,11 @@ async fn callers_that_give_up_leave_a_line() {
     let dir = tempfile::tempdir().unwrap();
     let node = member(dir.path()).await;
     log.take();
+
     let client = node.client();
     client.ca_status().await.unwrap();
     assert!(log.take().is_empty(), "the process only reads");
+
     let removal = loop {
         let mut removal = Box::pin(client.call(Request::MemberRemove { id: OTHER, force: true }));
         if removal.as_mut().poll(&mut task::Context::from_waker(task::Waker::noop())).is_pending() {
@@ -287,12 +298,15 @@ async fn callers_that_give_up_leave_a_line() {
         // The member has responded at once.
         log.take();
     };
+
     assert!(log.take().is_empty());
     drop(removal);
+
     let object = format!("node ({OTHER})");
     let line = log.take_one();
     line.check(&[("action", "member-rm"), ("caller", "this member"), ("object", &object)]);
     line.check(&[("result", "unknown")]);
+
     node.shutdown().await.unwrap();
 }
 

@@ -368,9 +368,9 @@ impl AccessControl {
             self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
         let guess = Zeroizing::new(format!("{hash:?} {password}"));
         let is_correct = move || {
-            let known = hash.is_some();
+            let has_password = hash.is_some();
             let hash = hash.as_deref().unwrap_or(DUMMY_PASSWORD_HASH);
-            bcrypt::verify(password, hash).unwrap_or(false) && known
+            bcrypt::verify(password, hash).unwrap_or(false) && has_password
         };
         let sender = (origin.node, origin.source());
         let timeout = origin.queue_timeout(timeout);
@@ -532,20 +532,24 @@ mod tests {
         let hash = hash_password("secret").unwrap();
         assert!(bcrypt::verify("secret", &hash).unwrap());
         assert!(!bcrypt::verify("Secret", &hash).unwrap());
+
         let parts = |hash: &str| hash.parse::<bcrypt::HashParts>().unwrap().get_cost();
         assert_eq!(parts(&hash), parts(DUMMY_PASSWORD_HASH));
         // bcrypt reads the whole hash, so the check takes the full time.
         assert!(!bcrypt::verify("secret", DUMMY_PASSWORD_HASH).unwrap());
+
         check_hash(&hash).unwrap();
         let dear = hash.replace("$10$", "$31$");
         for bad in ["", "secret", &hash[1..], &hash.replace("$10$", "$xx$"), &dear] {
             assert!(check_hash(bad).is_err(), "{bad}");
         }
+
         let change = AuthChange::UserAdd { name: "u".into(), password: Some(hash.into()) };
         assert!(
             raft_kv_store::validate(&Command::Auth(change)).is_err(),
             "the log never contains a hash in plaintext"
         );
+
         assert!(hash_password(&"x".repeat(MAX_PASSWORD_BYTES)).is_ok());
         assert!(hash_password(&"x".repeat(MAX_PASSWORD_BYTES + 1)).is_err());
     }

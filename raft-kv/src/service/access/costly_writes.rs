@@ -214,29 +214,34 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         let client = node.client();
+
         for from in (0..=MAX_TXN_SKIPPED_KEYS as usize / MAX_TXN_OPS).step_by(100) {
             let puts = (from..from + 100).map(|number| TxnOp::Put(put(&format!("k/{number}"), "")));
             client.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();
         }
+
         let delete = DeleteRequest::prefix("k/");
         client.delete_with(delete.clone()).await.unwrap();
+
         let txn =
             |ranges| Txn { success: vec![TxnOp::Delete(delete.clone()); ranges], ..Txn::default() };
-        let refused = client.txn(txn(MAX_TXN_OPS)).await.unwrap_err();
-        let field = matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
-        assert!(field, "{refused}");
+        let error = client.txn(txn(MAX_TXN_OPS)).await.unwrap_err();
+        let field = matches!(&error, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
+        assert!(field, "{error}");
+
         // With a retry ID, too.
         let origin = Origin {
             idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }),
             ..Origin::default()
         };
         let command = Command::Txn(txn(MAX_TXN_OPS));
-        let refused = node
+        let result = node
             .service()
             .costly_writes
             .apply(&RequestOrigin::default(), origin, command, 0, Duration::from_secs(20))
             .await;
-        assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
+        assert!(matches!(result, Err(Error::NotDone(NotDone::Busy))), "{result:?}");
+
         client.txn(txn(1)).await.unwrap();
         node.shutdown().await.unwrap();
     }

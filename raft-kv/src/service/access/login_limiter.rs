@@ -133,6 +133,7 @@ mod tests {
     async fn flood_of_logins_delays_others_by_one_check() {
         let limiter = Arc::new(LoginLimiter::new());
         let (begun, checks) = mpsc::channel();
+
         // A check reports that it has begun, and ends when the test drops `end`.
         let login = |node: u64| {
             let (limiter, begun) = (limiter.clone(), begun.clone());
@@ -146,15 +147,19 @@ mod tests {
                 limiter.check(from(node, 1), "alice", b"", TIMEOUT, check).await
             })
         };
+
         let next = || checks.recv_timeout(TIMEOUT).expect("a check begins");
         let flood: Vec<_> = (0..400).map(|_| tokio::spawn(login(1))).collect();
         let mut running: Vec<_> = (0..MAX_PASSWORD_CHECKS).map(|_| next()).collect();
+
         let mut other = login(2);
         assert!(other.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
         running.pop();
         let other = tokio::spawn(other);
         assert_eq!(next().0, 2, "it does not wait for the flood");
         assert_eq!(other.await.unwrap(), Ok(true));
+
         flood.iter().for_each(tokio::task::JoinHandle::abort);
     }
 

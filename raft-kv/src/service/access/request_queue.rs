@@ -93,17 +93,21 @@ mod tests {
     async fn a_burst_waits_in_order_and_delays_neither_small_requests_nor_others() {
         const LARGE: usize = 1024 * 1024;
         let queue = RequestQueue::new(Memory(crate::limits::DEFAULT_MEMORY_BYTES));
+
         let enter = async |node, content, is_patient| {
             let origin =
                 RequestOrigin { node: Some(NodeId(node)), is_patient, ..RequestOrigin::default() };
             queue.enter(&origin, content, &mut Duration::from_millis(10)).await
         };
+
         let mut burst = Vec::from_iter(std::iter::from_fn(|| enter(1, LARGE, true).now_or_never()));
         assert_eq!(burst.len() * LARGE, MAX_LARGE_WRITE_BYTES / 2);
+
         let mut patient = Box::pin(enter(1, LARGE, true));
         assert!((&mut patient).now_or_never().is_none());
         enter(1, 100, false).await.unwrap();
         enter(2, LARGE, false).await.unwrap();
+
         burst.pop();
         assert_eq!(
             enter(1, LARGE, false).await.unwrap_err(),

@@ -42,9 +42,9 @@ fn covers_partially(range: &KeyRange) -> bool {
     if range.is_single() {
         return !is_user_key(&range.key);
     }
-    let whole = KeyRange::prefix(ORCHESTRATION_PREFIX);
-    let start = whole.key;
-    let end = whole.end;
+    let reserved_range = KeyRange::prefix(ORCHESTRATION_PREFIX);
+    let start = reserved_range.key;
+    let end = reserved_range.end;
 
     let upper = range.upper();
     let is_empty = upper.as_ref().is_some_and(|upper| *upper <= range.key);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     fn run() {
-        let refused = [
+        let rejected = [
             put("_rk/"),
             put("_rk/t/1"),
             put("_rk/f"),
@@ -101,9 +101,10 @@ mod tests {
             delete("_rj", "_rk/t"),
             delete("_rk/\0", "_rk0"),
         ];
+
         // `a` is after the prefix, so that range is empty.
-        let (refused, empty): (Vec<_>, Vec<_>) =
-            refused.into_iter().partition(|op| *op != delete("a", "_rk0x"));
+        let (rejected, empty): (Vec<_>, Vec<_>) =
+            rejected.into_iter().partition(|op| *op != delete("a", "_rk0x"));
         let open = [
             put("_rk"),
             put("_rk0"),
@@ -116,7 +117,8 @@ mod tests {
             delete("A", "z"),
             delete("_rk/t", "_rk/a"),
         ];
-        for op in refused {
+
+        for op in rejected {
             for command in all_ways(&op) {
                 assert_eq!(check(&command), Err(Rejection::ReservedPrefix), "{command:?}");
             }
@@ -125,6 +127,7 @@ mod tests {
             check(&Command::SessionLeaseGrant { id: 1, ttl: 9 }),
             Err(Rejection::ReservedPrefix)
         );
+
         for op in open.into_iter().chain(empty) {
             for command in all_ways(&op) {
                 assert_eq!(check(&command), Ok(()), "{command:?}");

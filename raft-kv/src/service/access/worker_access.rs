@@ -50,6 +50,7 @@ mod tests {
     fn errors_for_workers_contain_no_foreign_text() {
         let text = || SECRET.to_owned();
         let id = NodeId(0x1122_3344_5566_7788);
+
         let rejections = [
             Rejection::InvalidJoinToken { why: text() },
             Rejection::CertificateRejected { why: text() },
@@ -70,6 +71,7 @@ mod tests {
             Rejection::LeaseOutOfBounds { field: text(), value: 1, min: 1, max: 1 },
         ];
         let others = [Error::Stopped(text()), Error::NotDone(NotDone::Unreachable(text()))];
+
         for error in rejections.into_iter().map(Error::Rejected).chain(others) {
             let bytes = error.clone().for_worker().to_bytes();
             for secret in [SECRET.as_bytes(), &id.0.to_be_bytes(), &id.0.to_le_bytes()] {

@@ -186,8 +186,8 @@ pub(crate) async fn serve(
         next = match blocks.recv().await {
             Some(block) => block.map(BackupPart::Data),
             None => {
-                let done = service.member.current_header().map(|header| (header, Response::Done));
-                return send_response(&mut stream, done).await;
+                let result = service.member.current_header().map(|header| (header, Response::Done));
+                return send_response(&mut stream, result).await;
             }
         };
     }

@@ -369,19 +369,19 @@ async fn admit_member(
     // A purge cannot see a member that is between its old ID and its new ID, so the purge would not
     // have removed this member.
     let stolen = member.read(raft_kv_store::read::sealing)?.stolen;
-    let added = if admission.is_older_than_purge(stolen) {
+    let result = if admission.is_older_than_purge(stolen) {
         Err(purged())
     } else {
         add_in_turn(service, change).await.map_err(retry_if_announced)
     };
 
-    if added.is_err() {
+    if result.is_err() {
         // Forget the certificate, which nobody has received. If the member was added after all,
         // this proposal is rejected.
         let forget = TrustChange::NodeRemove { id, now: now_seconds() };
         let _ = service.ca.propose_trust(forget).await;
     }
-    let (_, members) = added?;
+    let (_, members) = result?;
 
     let keys = service.ca.handed_keys()?;
     // After a purge, these may already be the new keys, so check that the member has not been

@@ -80,8 +80,8 @@ pub(crate) async fn update_member(
     member.barrier(timeout).await?;
     member.read(|view| raft_kv_store::read::admit_update(view, &record))??;
 
-    let (header, answer) = origin.propose(member, Command::MemberUpdate(record), timeout).await?;
-    let raft_kv_store::CommandResponse::Members(members) = answer else {
+    let (header, response) = origin.propose(member, Command::MemberUpdate(record), timeout).await?;
+    let raft_kv_store::CommandResponse::Members(members) = response else {
         unreachable!("a member update returns the members");
     };
     Ok((header, Response::Members(members)))

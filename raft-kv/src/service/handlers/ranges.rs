@@ -224,12 +224,12 @@ impl Service {
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
         let lookup = || self.member.counts.lock().lookup(&request.range, request.revision);
-        let known = needs_count(request).then(lookup).flatten();
+        let cached = needs_count(request).then(lookup).flatten();
 
         // A short read is done at once. A long one waits for a thread that may block.
         let runtime = &self.member.runtime;
         let read = |view: &dyn StateView| {
-            read_range(view, &origin.caller, request, known.clone(), max_bytes)
+            read_range(view, &origin.caller, request, cached.clone(), max_bytes)
         };
         let get = || self.member.direct_gets.try_run(|| self.member.read(read));
         let at_once = match request.range.is_single().then(get).flatten() {
@@ -241,7 +241,7 @@ impl Service {
             None => {
                 let (request, caller) = (request.clone(), origin.caller.clone());
                 let read = move |view: &dyn StateView| {
-                    read_range(view, &caller, &request, known.clone(), max_bytes)
+                    read_range(view, &caller, &request, cached.clone(), max_bytes)
                 };
                 let timeout = origin.queue_timeout(timeout);
                 Box::pin(read_state(runtime, origin.node, timeout, read)).await?

@@ -20,6 +20,7 @@ use crate::ca::object_key::ObjectCipher;
 use crate::service::access::auth::AccessControl;
 use crate::service::access::origin::RequestOrigin;
 
+/// Encrypts `plain` for the object `id`, and creates an object key first if there is none.
 pub(crate) async fn seal_secret(
     ca: &Ca,
     access: &AccessControl,
@@ -28,26 +29,31 @@ pub(crate) async fn seal_secret(
     plain: &[u8],
     timeout: Duration,
 ) -> ServiceResult {
-    // Catch up first, because a purge may have retired the current object key.
+    // Catch up first, because the response to a key compromise may have retired the object key.
     ca.member.barrier(timeout).await?;
     access.may_orchestrate(origin, timeout).await?;
 
     let mut state = ca.member.read(sealing)?;
-    if state.object_key().is_none() && state.active > state.stolen {
+    // After a compromise, a new object key must wait for a data key that the attacker does not have.
+    let is_data_key_trusted = state.active > state.stolen;
+    if state.object_key().is_none() && is_data_key_trusted {
+        // Only the random bytes of this key are used, not its ID.
         let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
-        let added = ca
+        let result = ca
             .propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
         // Whatever the outcome, the caller's own change has not been made, so it can safely retry.
-        added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        result.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         state = ca.member.read(sealing)?;
     }
 
-    let key =
-        state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
-    let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
+    let busy = || Error::NotDone(NotDone::Busy);
+    let number = state.object_key().ok_or_else(busy)?;
+    let sealed = object_key(ca, &state, number)?.ok_or_else(busy)?.seal(id, plain);
     Ok((ca.member.current_header()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
 }
 
+/// Decrypts a secret. A missing permission or a lost key is reported in the response, not as an
+/// error.
 pub(crate) async fn open_secret(
     ca: &Ca,
     access: &AccessControl,
@@ -57,7 +63,7 @@ pub(crate) async fn open_secret(
     timeout: Duration,
 ) -> ServiceResult {
     let plain = match access.may_orchestrate(origin, timeout).await {
-        Ok(()) => decrypted(ca, id, &SealedSecret(sealed), timeout).await?.ok_or(Unreadable::Lost),
+        Ok(()) => decrypt(ca, id, &SealedSecret(sealed), timeout).await?.ok_or(Unreadable::Lost),
         Err(Error::Rejected(Rejection::Auth(
             AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
         ))) => Err(Unreadable::Forbidden),
@@ -66,13 +72,15 @@ pub(crate) async fn open_secret(
     Ok((ca.member.current_header()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
 }
 
-async fn decrypted(
+async fn decrypt(
     ca: &Ca,
     id: &str,
     sealed: &SealedSecret,
     timeout: Duration,
 ) -> Result<Option<Bytes>, Error> {
     let Some(number) = ObjectCipher::number_of(sealed) else { return Ok(None) };
+
+    // The key may be newer than this member's state, so catch up before reporting it as lost.
     if number >= ca.member.read(sealing)?.object_keys.len() as u64 {
         ca.member.barrier(timeout).await?;
     }
@@ -81,7 +89,7 @@ async fn decrypted(
     Ok(key.and_then(|key| key.open(id, sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
 }
 
-/// Returns the object key with this number; `None` if it does not exist, or was lost in a restore.
+/// Returns the object key `number`, or `None` if it does not exist or was lost in a restore.
 fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<ObjectCipher>, Error> {
     let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty())
     else {

@@ -410,6 +410,7 @@ mod tests {
                 Some(Obstacle::NoData),
                 Some(Obstacle::Temporary("there is no response".into())),
             ];
+
             let text = describe_wait(
                 &formation,
                 "x:1",
@@ -418,6 +419,7 @@ mod tests {
             );
             assert!(expect.iter().all(|part| text.contains(part)), "{text}");
         };
+
         check(
             Some(0),
             &[1, 2],

@@ -167,11 +167,11 @@ impl Gate {
     async fn find_rival(&self, node: &Node) -> StartError {
         let mut unknown: Vec<_> = self.list.others.iter().enumerate().collect();
         loop {
-            let asked =
+            let queries =
                 unknown.iter().map(|(_, addr)| self.rivals.has_begun_at(&node.endpoint, addr));
-            let answers = join_all(asked).await;
+            let responses = join_all(queries).await;
             for ((position, addr), is_other) in
-                std::mem::take(&mut unknown).into_iter().zip(answers)
+                std::mem::take(&mut unknown).into_iter().zip(responses)
             {
                 let why = |advice: &str| {
                     format!(

@@ -86,10 +86,12 @@ pub async fn restore_records(
     plan.check()?;
     provisional::check(config)?;
 
-    let known = source.revision();
-    let raise = plan.raise.unwrap_or_else(|| unused_revision(known, SystemTime::now()) - known);
+    let source_revision = source.revision();
+    let raise = plan
+        .raise
+        .unwrap_or_else(|| unused_revision(source_revision, SystemTime::now()) - source_revision);
     let plan = ImportPlan {
-        revision: check_raise(known, raise)?,
+        revision: check_raise(source_revision, raise)?,
         is_restore: true,
         keeps_passwords: !plan.new_secrets,
         token: plan.cluster_token.clone(),

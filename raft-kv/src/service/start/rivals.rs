@@ -61,8 +61,9 @@ impl Rivals {
 
         // A member rejects an unknown token only when a quorum has confirmed that its state is up
         // to date.
-        let answer = find_cluster(&ClusterToken::generate().secret(), addr, None).await;
-        let has_quorum = matches!(answer, Err(Error::Rejected(Rejection::InvalidJoinToken { .. })));
+        let response = find_cluster(&ClusterToken::generate().secret(), addr, None).await;
+        let has_quorum =
+            matches!(response, Err(Error::Rejected(Rejection::InvalidJoinToken { .. })));
         // Check again, because the server may have joined this cluster in the meantime.
         has_quorum && is_foreign(endpoint, addr).await
     }

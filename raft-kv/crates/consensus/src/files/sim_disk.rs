@@ -692,6 +692,7 @@ mod tests {
             file.write_at(0, &[1; 1024]).expect("writes");
             file.sync().expect("syncs");
             file.write_at(1024, &[2; 2048]).expect("writes");
+
             let disk = disk.crash();
             assert!(file.len().is_err(), "existing handles are invalid after a crash");
             let bytes = content(&disk, "a");
@@ -699,11 +700,13 @@ mod tests {
             for sector in bytes[1024..3072].chunks(SECTOR_BYTES) {
                 assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is never torn");
             }
+
             let counts = disk.counts();
             seen.sectors_kept += counts.sectors_kept;
             seen.sectors_lost += counts.sectors_lost;
             seen.torn += counts.torn;
         }
+
         assert!(seen.torn > 20 && seen.sectors_kept > 100 && seen.sectors_lost > 100, "{seen:?}");
     }
 
@@ -746,7 +749,8 @@ mod tests {
         let image = disk.image();
         file.write_at(0, &[2]).expect("writes");
         assert_eq!(content(&disk.restore(&image), "a")[0], 1);
-        assert_eq!((disk.counts().full, disk.counts().restored), (2, 1));
+        assert_eq!(disk.counts().full, 2);
+        assert_eq!(disk.counts().restored, 1);
     }
 
     #[test]

@@ -329,8 +329,8 @@ pub fn take_record(bytes: &Bytes, at: usize, salt: u64) -> Option<LogRecord> {
     let index = header.get_u64_le();
 
     let end = at.checked_add(record_size(len))?;
-    let whole = bytes.get(at..end)?;
-    if checksum(salt, &whole[4..]) != stored {
+    let record_bytes = bytes.get(at..end)?;
+    if checksum(salt, &record_bytes[4..]) != stored {
         return None;
     }
 
@@ -391,15 +391,18 @@ mod tests {
             offset: 7,
             chain: 8,
         };
+
         assert_eq!(header.encode().len(), SEGMENT_HEADER_BYTES);
         assert_eq!(marker.encode().len(), MARKER_USED_BYTES);
         assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
         assert_eq!(Marker::decode(&marker.encode()), Ok(marker));
+
         for bit in 0..MARKER_USED_BYTES * 8 {
             let mut bytes = marker.encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Marker::decode(&bytes), Err(BadHeader::Damaged));
         }
+
         for bit in 0..SEGMENT_HEADER_BYTES * 8 {
             let mut bytes = header.encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -428,11 +431,11 @@ mod tests {
             let mut out = BytesMut::new();
             let checksum = put_record(&mut out, 5, 6, RecordKind::Entry, (7, 8), &[&payload]);
             prop_assert_eq!(out.len(), record_size(payload.len()));
-            let whole = out.clone().freeze();
-            let record = take_record(&whole, 0, 5).expect("parses");
+            let original = out.clone().freeze();
+            let record = take_record(&original, 0, 5).expect("parses");
             prop_assert_eq!((record.term, record.index, record.previous, record.checksum), (7, 8, 6, checksum));
             prop_assert_eq!(&record.payload[..], &payload[..]);
-            prop_assert!(take_record(&whole, 0, 4).is_none(), "another salt");
+            prop_assert!(take_record(&original, 0, 4).is_none(), "another salt");
             let bit = bit.index(out.len() * 8);
             out[bit / 8] ^= 1 << (bit % 8);
             prop_assert!(take_record(&out.freeze(), 0, 5).is_none(), "a flipped bit");

@@ -62,10 +62,10 @@ impl<F: Files> RaftLog<F> {
             .list()
             .map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
         let (_, marker) = read_marker(files)?;
-        let found = replay(files, &LogOptions::default(), &marker, &names)?;
+        let replayed = replay(files, &LogOptions::default(), &marker, &names)?;
 
-        match found.tail {
-            Some(tail) if found.reached => Ok(LogOffset {
+        match replayed.tail {
+            Some(tail) if replayed.reached => Ok(LogOffset {
                 file: segment_name(tail.sequence),
                 offset: sectors::file_offset(tail.offset),
             }),
@@ -91,20 +91,20 @@ impl<F: Files> RaftLog<F> {
         let (_, marker) = read_marker(&shared.files)?;
         check_identity(&shared.files, MARKER, marker.identity, identity)?;
 
-        let mut found = replay(&shared.files, &options, &marker, &names)?;
-        merge_marker(&shared, &marker, &mut found)?;
-        let decision = decide(&shared, &found, state)?;
+        let mut replayed = replay(&shared.files, &options, &marker, &names)?;
+        merge_marker(&shared, &marker, &mut replayed)?;
+        let decision = decide(&shared, &replayed, state)?;
 
         let at_state = LogPosition { term: state.term, index: state.index };
-        let mut hard = found.hard;
+        let mut hard = replayed.hard;
         hard.commit = hard.commit.max(state.index);
         hard.term = hard.term.max(state.term);
 
         let continues_state = matches!(decision, OpenDecision::Keep | OpenDecision::Incomplete)
-            && found.slots.len() as u64 + found.boundary.index >= state.index;
-        let last = if continues_state { found.end } else { at_state };
-        let log = found.tail.filter(|_| continues_state).map(|tail| {
-            Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail)
+            && replayed.slots.len() as u64 + replayed.boundary.index >= state.index;
+        let last = if continues_state { replayed.end } else { at_state };
+        let log = replayed.tail.filter(|_| continues_state).map(|tail| {
+            Self::found(shared.clone(), options, identity, marker.counter + 1, replayed, tail)
         });
 
         let acknowledged = marker.acked;
@@ -116,7 +116,7 @@ impl<F: Files> RaftLog<F> {
 impl<F: Files> LogInspection<F> {
     /// Creates the result for a log that cannot be read, as if it contained no entries after the
     /// state.
-    pub fn given_up(state: &SnapshotMeta) -> Self {
+    pub fn discarded(state: &SnapshotMeta) -> Self {
         let last = LogPosition { term: state.term, index: state.index };
         let hard = HardState { term: state.term, commit: state.index, ..HardState::default() };
         Self { log: None, state: state.index, hard, acknowledged: last, last, incomplete: false }

@@ -158,27 +158,28 @@ impl<F: Files> RaftLog<F> {
         let (marker_file, marker) = read_marker(&shared.files)?;
         check_identity(&shared.files, MARKER, marker.identity, identity)?;
 
-        let mut found = replay(&shared.files, &options, &marker, &names)?;
-        if mutation!(IgnoreMarker) && found.tail.is_some() {
-            found.reached = true;
+        let mut replayed = replay(&shared.files, &options, &marker, &names)?;
+        if mutation!(IgnoreMarker) && replayed.tail.is_some() {
+            replayed.reached = true;
         }
-        merge_marker(&shared, &marker, &mut found)?;
+        merge_marker(&shared, &marker, &mut replayed)?;
 
         let state = state.unwrap_or_default();
-        let decision = decide(&shared, &found, &state)?;
+        let decision = decide(&shared, &replayed, &state)?;
         if decision == OpenDecision::Incomplete {
-            return Ok(OpenedLog::Incomplete { marker: marker.acked, end: found.end });
+            return Ok(OpenedLog::Incomplete { marker: marker.acked, end: replayed.end });
         }
 
         // Everything in the state is committed, even if the commit index did not reach the disk.
-        found.hard.commit = found.hard.commit.max(state.index);
+        replayed.hard.commit = replayed.hard.commit.max(state.index);
 
         let incarnation = marker.counter + 1;
         let present: Vec<u64> = names.iter().filter_map(|name| segment_sequence(name)).collect();
-        let tail = found.tail.expect("a log that reaches its marker has an end");
-        let restart = raised(found.hard, &state);
+        let tail = replayed.tail.expect("a log that reaches its marker has an end");
+        let restart = raised(replayed.hard, &state);
         let pool = SegmentPool::new(Arc::clone(&shared), options, identity, incarnation, &names)?;
-        let mut log = Self::found(Arc::clone(&shared), options, identity, incarnation, found, tail);
+        let mut log =
+            Self::found(Arc::clone(&shared), options, identity, incarnation, replayed, tail);
 
         let (current, pool) = log.settle(&marker, pool, &present)?;
         let marker = (marker_file, marker.counter);

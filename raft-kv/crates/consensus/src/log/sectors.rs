@@ -95,7 +95,7 @@ fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
     while from < bytes.len() {
         let len = left.min(bytes.len() - from);
         bytes.copy_within(from..from + len, to);
-        from = from + len + SEAL_BYTES;
+        from += len + SEAL_BYTES;
         to += len;
         left = SECTOR_DATA_BYTES;
     }
@@ -215,7 +215,9 @@ mod tests {
                 (bytes..bytes + SECTOR_DATA_BYTES as u64).contains(&capacity(file_length(bytes)))
             );
         }
-        assert_eq!((capacity(4096), file_length(4032), file_length(4033)), (4032, 4096, 4608));
+        assert_eq!(capacity(4096), 4032);
+        assert_eq!(file_length(4032), 4096);
+        assert_eq!(file_length(4033), 4608);
     }
 
     #[test]
@@ -249,6 +251,7 @@ mod tests {
             let file = segment(file_length(8 * 1300));
             let mut end = SegmentAppender::new(file(), 1, 0).expect("reads");
             let mut expect = Vec::new();
+
             for (part, again) in &parts {
                 if *again {
                     end = SegmentAppender::new(file(), 2, end.at()).expect("reads");
@@ -257,9 +260,11 @@ mod tests {
                 expect.extend_from_slice(part);
                 prop_assert_eq!(end.at(), expect.len() as u64);
             }
+
             let (log, tags) = open(whole(&file()));
             prop_assert_eq!(&log[..expect.len()], &expect[..]);
             prop_assert!(tags.iter().all(Option::is_some));
+
             let (from, to) = (from.index(expect.len()), to.index(expect.len()));
             let (from, to) = (from.min(to), from.max(to) + 1);
             prop_assert_eq!(&read(&file(), from as u64, to - from).expect("reads")[..], &expect[from..to]);

@@ -88,7 +88,7 @@ pub fn verify(
 
     left_over(dir, &names, &marker, sequence, &mut problems);
     let files = ReadOnly { dir: dir.to_owned() };
-    let found = match replay(&files, &LogOptions::default(), &marker, &names) {
+    let result = match replay(&files, &LogOptions::default(), &marker, &names) {
         Ok(found) => Some(LogSummary {
             identity: marker.identity,
             boundary: found.boundary.index,
@@ -109,7 +109,7 @@ pub fn verify(
             None
         }
     };
-    Ok((problems, found))
+    Ok((problems, result))
 }
 
 fn read(path: &Path, pace: ReadThrottle<'_>) -> Result<BytesMut, CheckAborted> {
@@ -424,9 +424,11 @@ mod tests {
         assert_eq!(look(dir.path(), false), []);
         assert_eq!(look(dir.path(), true), []);
         let (_, found) = verify(&dir.path().join("log"), false, &mut |_| true).unwrap();
-        let found = found.unwrap();
-        assert_eq!((found.boundary, found.end.index, found.whole), (1, 7, true));
-        assert_eq!(found.identity, IDENTITY);
+        let result = found.unwrap();
+        assert_eq!(result.boundary, 1);
+        assert_eq!(result.end.index, 7);
+        assert!(result.whole);
+        assert_eq!(result.identity, IDENTITY);
     }
 
     /// Changes each acknowledged byte in the segments, and expects the damage to be found at its
@@ -437,35 +439,38 @@ mod tests {
         let log_dir = dir.path().join("log");
         let marker = marker(&log_dir, true, &mut Vec::new()).unwrap().unwrap();
         assert!(marker.sequence > 1, "several segments");
+
         let mut changed = 0;
         for sequence in 1..=marker.sequence {
             let path = log_dir.join(segment_name(sequence));
-            let whole = bytes_of(&path);
-            let salt = SegmentHeader::decode(&whole).unwrap().salt;
-            let records = sectors::open(BytesMut::from(&whole[..])).0.freeze();
+            let original = bytes_of(&path);
+            let salt = SegmentHeader::decode(&original).unwrap().salt;
+            let records = sectors::open(BytesMut::from(&original[..])).0.freeze();
             let mut end = SEGMENT_HEADER_BYTES;
             while let Some(record) = take_record(&records, end, salt) {
                 end += record.size();
             }
+
             for at in 0..sectors::file_length(end as u64) as usize {
-                let mut bytes = whole.clone();
+                let mut bytes = original.clone();
                 bytes[at] ^= 1 << (at % 8);
                 fs::write(&path, bytes).unwrap();
                 // The check of a closed log reads it twice, so it runs only for every seventh byte.
                 let looks: &[bool] = if at % 7 == 0 { &[false, true] } else { &[true] };
                 for live in looks.iter().copied() {
-                    let found = look(dir.path(), live);
-                    let damage = found.iter().find(|problem| problem.severity == Severity::Damage);
-                    let damage =
-                        damage.unwrap_or_else(|| panic!("segment {sequence} byte {at}: {found:?}"));
+                    let result = look(dir.path(), live);
+                    let damage = result.iter().find(|problem| problem.severity == Severity::Damage);
+                    let damage = damage
+                        .unwrap_or_else(|| panic!("segment {sequence} byte {at}: {result:?}"));
                     assert_eq!(damage.file, path.display().to_string(), "byte {at}: {damage}");
                     let offset = damage.offset.unwrap() as usize;
                     assert!(offset <= at && at - offset < 1000, "byte {at}: {damage}");
                 }
                 changed += 1;
             }
-            fs::write(&path, whole).unwrap();
+            fs::write(&path, original).unwrap();
         }
+
         assert!(changed > 5000, "{changed}");
     }
 
@@ -473,19 +478,19 @@ mod tests {
     fn every_copy_of_the_marker_is_checked() {
         let dir = log();
         let path = dir.path().join("log").join(MARKER);
-        let whole = bytes_of(&path);
-        for at in 0..whole.len() {
-            let mut bytes = whole.clone();
+        let original = bytes_of(&path);
+        for at in 0..original.len() {
+            let mut bytes = original.clone();
             bytes[at] ^= 1 << (at % 8);
             fs::write(&path, bytes).unwrap();
-            let found = look(dir.path(), false);
+            let result = look(dir.path(), false);
             assert!(
-                matches!(&found[..], [one] if one.severity == Severity::Spare),
-                "byte {at}: {found:?}"
+                matches!(&result[..], [one] if one.severity == Severity::Spare),
+                "byte {at}: {result:?}"
             );
             assert_eq!(look(dir.path(), true), [], "three copies are enough for a running member");
         }
-        fs::write(&path, vec![0; whole.len()]).unwrap();
+        fs::write(&path, vec![0; original.len()]).unwrap();
         assert_eq!(look(dir.path(), false)[0].severity, Severity::Damage);
         fs::remove_file(&path).unwrap();
         assert_eq!(look(dir.path(), false)[0].description, "it is missing");
@@ -495,15 +500,15 @@ mod tests {
     fn missing_and_truncated_segments_are_reported() {
         let dir = log();
         let path = dir.path().join("log").join(segment_name(2));
-        let whole = bytes_of(&path);
-        fs::write(&path, &whole[..whole.len() - 1]).unwrap();
+        let original = bytes_of(&path);
+        fs::write(&path, &original[..original.len() - 1]).unwrap();
         assert!(look(dir.path(), false)[0].description.contains("its header says 4096"));
         fs::remove_file(&path).unwrap();
         let found = look(dir.path(), false);
         assert!(found.iter().any(|problem| problem.severity == Severity::Damage), "{found:?}");
-        fs::write(&path, &whole).unwrap();
+        fs::write(&path, &original).unwrap();
         fs::write(path.with_file_name("something"), b"").unwrap();
-        let found = look(dir.path(), false);
-        assert!(matches!(&found[..], [one] if one.severity == Severity::Note), "{found:?}");
+        let result = look(dir.path(), false);
+        assert!(matches!(&result[..], [one] if one.severity == Severity::Note), "{result:?}");
     }
 }

@@ -320,13 +320,13 @@ impl<F: Files> RaftLog<F> {
 
         for index in from..next {
             let slot = self.slot(index);
-            let found = take_record(&bytes, (slot.offset - first.offset) as usize, reader.salt)
+            let record = take_record(&bytes, (slot.offset - first.offset) as usize, reader.salt)
                 .filter(|record| {
                     (record.kind, record.term, record.index)
                         == (RecordKind::Entry, slot.term, index)
                 })
                 .and_then(|record| entry(&record).ok());
-            let Some(entry) = found else {
+            let Some(entry) = record else {
                 let at = sectors::file_offset(slot.offset as u64);
                 let why = format!("entry {index} at offset {at} is damaged");
                 return Err(StorageFailure::damaged(self.shared.path(&name), why));

@@ -71,8 +71,8 @@ impl ApplyQueue {
         log: &impl LogView,
         out: &mut Vec<CommittedEntry>,
     ) -> Result<(), StorageFailure> {
-        let done = self.passed.partition_point(|(index, _)| *index <= applied);
-        self.bytes -= self.passed.drain(..done).map(|(_, size)| size).sum::<usize>();
+        let applied_count = self.passed.partition_point(|(index, _)| *index <= applied);
+        self.bytes -= self.passed.drain(..applied_count).map(|(_, size)| size).sum::<usize>();
 
         while !self.held.is_empty() && self.room() > 0 {
             let end = self.held.end.min(self.held.start.saturating_add(self.room()));

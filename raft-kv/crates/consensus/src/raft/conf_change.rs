@@ -149,18 +149,20 @@ mod tests {
                 let (conf, changes) = Changer::new(tracker).simple(raw.get_changes()).unwrap();
                 tracker.apply_conf(conf, changes, 1);
             };
+
             take(&mut tracker, &ConfChange::Promote(NodeId(1)));
             let mut conf = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
+
             for (index, change) in changes.iter().enumerate() {
                 let fits = check(change, &conf).is_ok();
-                let done = committed_entry(&entry(index as u64 + 1, change), &mut conf).unwrap();
+                let committed = committed_entry(&entry(index as u64 + 1, change), &mut conf).unwrap();
                 if fits {
                     take(&mut tracker, change);
                 }
                 let raw = conf_from_raft(&tracker.conf().to_conf_state());
                 prop_assert_eq!(&conf, &raw);
                 let expect = CommittedPayload::Config { change: change.clone(), request: None, after: raw };
-                prop_assert_eq!(done.payload, expect);
+                prop_assert_eq!(committed.payload, expect);
             }
         }
     }

@@ -576,9 +576,10 @@ impl<L: LogView> RaftCore<L> {
         }
 
         // Raft itself declines, without an error, while membership changes wait to be applied.
-        let done = self.raw.campaign().is_ok() && self.raw.raft.state != StateRole::Follower;
-        self.campaign = !done;
-        done
+        let has_campaigned =
+            self.raw.campaign().is_ok() && self.raw.raft.state != StateRole::Follower;
+        self.campaign = !has_campaigned;
+        has_campaigned
     }
 
     /// Passes the valid messages of other members to Raft.
@@ -1022,8 +1023,10 @@ fn check_start<L: LogView>(log: &L, applied: Index) -> Result<HardState, Storage
         ));
     }
     if applied > last || hard.commit > last {
-        let known = applied.max(hard.commit);
-        return damaged(format!("it ends with entry {last}, but entry {known} was committed"));
+        let known_commit = applied.max(hard.commit);
+        return damaged(format!(
+            "it ends with entry {last}, but entry {known_commit} was committed"
+        ));
     }
 
     // The commit index on disk may lag behind, and a crash can leave the stored term below the last

@@ -225,8 +225,8 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
             if raw.get_index() > view.committed {
                 break;
             }
-            let known = (view.term_at)(raw.get_index());
-            let agrees = known.is_none_or(|known| known == raw.get_term());
+            let stored_term = (view.term_at)(raw.get_index());
+            let agrees = stored_term.is_none_or(|stored_term| stored_term == raw.get_term());
             ensure(agrees, MessageRejection::BadEntries)?;
         }
     }

@@ -62,7 +62,8 @@ impl SlowTransfer {
 fn the_log_is_kept_for_a_snapshot_transfer_until_disk_space_is_limited() {
     let mut transfer = SlowTransfer::new();
     transfer.write(150);
-    assert_eq!((transfer.keeps_log(), transfer.problem()), (true, None));
+    assert!(transfer.keeps_log());
+    assert_eq!(transfer.problem(), None);
 
     transfer.input(measured(2 << 30, 1 << 30));
     assert!(!transfer.keeps_log());
@@ -88,7 +89,8 @@ fn the_log_is_not_kept_for_a_stalled_transfer() {
         transfer.cluster.tick_without(transfer.receiver);
     }
     transfer.write(5);
-    assert_eq!((transfer.keeps_log(), transfer.problem()), (false, None));
+    assert!(!transfer.keeps_log());
+    assert_eq!(transfer.problem(), None);
 }
 
 #[test]

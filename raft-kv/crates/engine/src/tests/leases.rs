@@ -140,6 +140,7 @@ fn times_that_arrive_late_shorten_no_lease_that_has_begun_again() {
             cluster.process(new, vec![EngineInput::Frames(late)]);
         })
     };
+
     let renewal: Event = |cluster, _, new| drop(cluster.ask(new, RENEWAL));
     let new_grant: Event = |cluster, _, new| {
         cluster.ask(new, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
@@ -150,5 +151,6 @@ fn times_that_arrive_late_shorten_no_lease_that_has_begun_again() {
         cluster.ask(old, RENEWAL).unwrap();
         move_leader(cluster, old, new);
     };
+
     assert_eq!([renewal, new_grant, other_leader].map(late_after), [60; 3]);
 }

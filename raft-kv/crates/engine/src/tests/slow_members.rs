@@ -27,8 +27,10 @@ fn with_slow_disks() -> (u64, usize) {
         member.restart();
     }
     cluster.until(|cluster| cluster.leader().is_some());
+
     let (term, at) = (cluster.term(), cluster.follower());
     cluster.ask(at, Command::LeaseGrant { id: 1, ttl: 10 }.into()).unwrap();
+
     let mut succeeded = 0;
     for _ in 0..10 {
         VOTERS.into_iter().for_each(|id| cluster.sync_once(id));
@@ -39,6 +41,7 @@ fn with_slow_disks() -> (u64, usize) {
         cluster.run_for(2 * SECOND);
         succeeded += cluster.successes(at) - before;
     }
+
     VOTERS.into_iter().for_each(|id| cluster.sync_once(id));
     cluster.deliver();
     (cluster.term() - term, succeeded + cluster.revision(at) as usize - 1)
@@ -155,7 +158,7 @@ fn a_learner_gets_no_vote_while_it_is_unfit() {
         cluster.ask(leader, put("k", 1)).unwrap();
         cluster.run_for(Duration::from_secs(3));
 
-        // From now on it is an ordinary learner, which the leader promotes by itself.
+        // From now on it is an ordinary learner, which the leader promotes on its own.
         cluster.members.get_mut(&leader).unwrap().engine.kinds.clear();
         cluster.run_for(Duration::from_secs(3));
         cluster.roles()[3] == MemberRole::Voter
@@ -277,6 +280,7 @@ fn writes_between_expiries() -> usize {
         cluster.ask(leader, Command::LeaseGrant { id, ttl: 6 }.into()).unwrap();
         cluster.tick();
     }
+
     cluster.hold_apply(slow);
     let mut writes_in = |ticks: usize| {
         let before = cluster.successes(leader);
@@ -287,6 +291,7 @@ fn writes_between_expiries() -> usize {
         }
         cluster.successes(leader) - before
     };
+
     writes_in(60);
     let writes = writes_in(40);
     assert!(cluster.ask(leader, NodeRequest::Lease { id: 60, renew: true }).is_err());
@@ -339,6 +344,7 @@ fn bytes_in_apply_queue() -> usize {
     for _ in 0..48 {
         cluster.ask(leader, put("k", limits::MAX_APPLY_LAG_BYTES / 32)).unwrap();
     }
+
     let learner = MemberRecord {
         id: NodeId(9),
         name: "new".into(),
@@ -347,10 +353,12 @@ fn bytes_in_apply_queue() -> usize {
     };
     cluster.ask(leader, NodeRequest::Conf(ConfChange::AddLearner(learner))).unwrap();
     cluster.ask(leader, put("k", 1)).unwrap();
+
     let member = cluster.members.get_mut(&slow).unwrap();
     let entries = member.take_held();
     let bytes = entries.iter().map(CommittedEntry::size).sum();
     member.held = Some(vec![ApplyWork::Entries(entries)]);
+
     cluster.resume_apply(slow);
     assert_eq!(
         cluster.members[&slow].applier.applied(),

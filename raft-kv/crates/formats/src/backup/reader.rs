@@ -339,9 +339,9 @@ impl<R: Read> Read for BackupReader<R> {
             }
         }
 
-        let taken = out.len().min(self.part.len() - self.at);
-        out[..taken].copy_from_slice(&self.part[self.at..self.at + taken]);
-        self.at += taken;
-        Ok(taken)
+        let len = out.len().min(self.part.len() - self.at);
+        out[..len].copy_from_slice(&self.part[self.at..self.at + len]);
+        self.at += len;
+        Ok(len)
     }
 }

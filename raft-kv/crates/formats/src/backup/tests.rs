@@ -34,7 +34,8 @@ fn read(file: &[u8], key: Option<&BackupKey>) -> Result<Vec<u8>, FormatError> {
     let mut content = Vec::new();
     let _ = opener.read_to_end(&mut content);
     let totals = opener.finish()?;
-    assert_eq!((totals.file, totals.content), (file.len() as u64, content.len() as u64));
+    assert_eq!(totals.file, file.len() as u64);
+    assert_eq!(totals.content, content.len() as u64);
     assert_eq!(totals.digest, digest_of(file));
     Ok(content)
 }
@@ -83,6 +84,7 @@ fn encrypted_files_need_their_key() {
 fn parts_of_encrypted_files_cannot_be_rearranged() {
     let key = BackupKey::generate();
     let file = written(&content(3 * PART), Some(&key));
+
     let head = 16 + u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize + 4;
     let mut parts = Vec::new();
     let mut at = head;
@@ -91,6 +93,7 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
         parts.push(file[at..at + len].to_vec());
         at += len;
     }
+
     let put_together = |order: &[usize]| {
         let mut forged = file[..head].to_vec();
         for (number, part) in (0u64..).zip(order) {
@@ -101,10 +104,11 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
         }
         forged
     };
+
     assert!(read(&put_together(&[0, 1, 2, 3]), Some(&key)).is_ok());
     for order in [&[1, 0, 2, 3][..], &[0, 1, 3], &[0, 1, 2, 2, 3], &[3], &[0, 1, 2]] {
-        let found = read(&put_together(order), Some(&key));
-        assert!(matches!(found, Err(FormatError::Damaged { .. })), "{order:?}: {found:?}");
+        let result = read(&put_together(order), Some(&key));
+        assert!(matches!(result, Err(FormatError::Damaged { .. })), "{order:?}: {result:?}");
     }
 }
 

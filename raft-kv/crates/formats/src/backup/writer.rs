@@ -118,12 +118,12 @@ impl<W: Write> BackupWriter<W> {
 
 impl<W: Write> Write for BackupWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PART - self.part.len());
-        self.part.extend_from_slice(&bytes[..taken]);
+        let len = bytes.len().min(PART - self.part.len());
+        self.part.extend_from_slice(&bytes[..len]);
         if self.part.len() == PART {
             self.put_part()?;
         }
-        Ok(taken)
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -140,12 +140,12 @@ pub struct BlockWriter<F: FnMut(Bytes) -> io::Result<()>> {
 
 impl<F: FnMut(Bytes) -> io::Result<()>> Write for BlockWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(self.size - self.block.len());
-        self.block.extend_from_slice(&bytes[..taken]);
+        let len = bytes.len().min(self.size - self.block.len());
+        self.block.extend_from_slice(&bytes[..len]);
         if self.block.len() == self.size {
             self.flush()?;
         }
-        Ok(taken)
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {

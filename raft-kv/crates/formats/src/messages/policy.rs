@@ -248,6 +248,7 @@ mod tests {
     fn check(bench: &Bench, enabled: bool) {
         let revision = bench.view(raft_kv_store::auth::status).unwrap().revision;
         let user = |name: &str| Caller::User { name: name.into(), revision };
+
         let mut used = vec![false; TABLE.len()];
         for request in sample_requests(NodeId(2), "s") {
             let text = format!("{request:?}");
@@ -257,6 +258,7 @@ mod tests {
                 .unwrap_or_else(|| panic!("no row for {text}"));
             used[row] = true;
             let allowed = TABLE[row].1;
+
             let expect = |caller: &Caller| match (allowed, caller) {
                 (Allowed::All, _) | (_, Caller::Internal) => true,
                 (Allowed::Members, _) => false,
@@ -279,6 +281,7 @@ mod tests {
                 assert_eq!(actual, expect(&caller), "{text} from {caller:?}, enabled: {enabled}");
             }
         }
+
         assert_eq!(used.iter().position(|used| !used), None, "a row of the table is not used");
     }
 }

@@ -98,13 +98,13 @@ impl BulkIncoming {
         on_file_complete: &mut (dyn FnMut(&Path) + Send),
     ) -> Result<(), BulkError> {
         let received = self.receive(dir, max_bytes, transfer, on_file_complete).await;
-        let answer: Result<(), Error> = match &received {
+        let response: Result<(), Error> = match &received {
             Ok(()) => Ok(()),
             Err(BulkError::Transfer(error)) => Err(error.clone()),
             Err(BulkError::Storage(_)) => Err(Error::Stopped("the receiver's disk failed".into())),
         };
 
-        self.answer(answer).await;
+        self.answer(response).await;
         received
     }
 
@@ -113,13 +113,13 @@ impl BulkIncoming {
         self.answer(Err(why)).await;
     }
 
-    async fn answer(&mut self, answer: Result<(), Error>) {
-        if answer.is_err() {
+    async fn answer(&mut self, response: Result<(), Error>) {
+        if response.is_err() {
             self.frames.stop();
         }
 
         let replied = async {
-            write_frames(&mut self.send, [ReceiverMessage::Finished(answer).to_bytes()])
+            write_frames(&mut self.send, [ReceiverMessage::Finished(response).to_bytes()])
                 .await
                 .ok()?;
             self.send.finish().ok()?;

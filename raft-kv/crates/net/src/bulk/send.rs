@@ -70,7 +70,7 @@ impl Endpoint {
         // The receiver may have rejected the transfer. Its response contains the reason, unlike the
         // stream error.
         match read(&mut messages).await? {
-            ReceiverMessage::Finished(answer) => Ok(answer?),
+            ReceiverMessage::Finished(response) => Ok(response?),
             ReceiverMessage::Existing(_) | ReceiverMessage::Start => {
                 Err(malformed("the receiver sent an unexpected message"))
             }
@@ -92,7 +92,7 @@ async fn offered(
                 return Err(malformed("the receiver offers more files than a snapshot can have"));
             }
             ReceiverMessage::Start => return Ok(Some(parts)),
-            ReceiverMessage::Finished(answer) => return Ok(answer.map(|()| None)?),
+            ReceiverMessage::Finished(response) => return Ok(response.map(|()| None)?),
         }
     }
 }

@@ -45,16 +45,20 @@ async fn transfer(from: &Path, into: &Path, max: u64, rate: u64) -> TransferOutc
     let (to, transfers, pace) =
         (addr(&two), Arc::new(SnapshotTransfers::default()), TransferRateLimit::new(rate));
     let (out, arriving) = (transfers.send(NodeId(2)), transfers.receive(NodeId(1)));
+
     let receive = async {
         let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else {
             panic!("no snapshot")
         };
         let incoming = bulk.incoming().await.unwrap();
-        assert_eq!((incoming.from, &incoming.header[..]), (NodeId(1), &b"index 7"[..]));
+        assert_eq!(incoming.from, NodeId(1));
+        assert_eq!(&incoming.header[..], &b"index 7"[..]);
         incoming.receive_into(into, max, &arriving, &mut |_| {}).await
     };
+
     let send = one.send_snapshot(NodeId(2), &to, "index 7".into(), from, (&pace, &out));
     let (sent, received) = tokio::join!(send, receive);
+
     let (bytes, reused, _) = out.totals();
     if sent.is_ok() {
         assert_eq!(
@@ -74,16 +78,20 @@ fn a_directory_is_transferred_unchanged() {
         let first = transfer(from.path(), &into, 10_000_000, 0).await;
         first.received.unwrap();
         first.sent.unwrap();
+
         assert_eq!(files(from.path()), files(&into));
         let all: u64 = files(from.path()).iter().map(|(_, content)| content.len() as u64).sum();
-        assert_eq!((first.bytes, first.reused), (all, 0));
+        assert_eq!(first.bytes, all);
+        assert_eq!(first.reused, 0);
+
         // The transfer was complete, but the receiver stopped before the installation: nothing is
         // sent twice.
         let again = transfer(from.path(), &into, 10_000_000, 0).await;
         again.received.unwrap();
         again.sent.unwrap();
         assert_eq!(files(from.path()), files(&into));
-        assert_eq!((again.bytes, again.reused), (0, all));
+        assert_eq!(again.bytes, 0);
+        assert_eq!(again.reused, all);
     });
 }
 
@@ -144,8 +152,8 @@ fn leave(left: &Existing, content: &[u8], path: &Path) -> usize {
         Existing::Part(percent) => (part(*percent), true),
         Existing::Damaged(percent, at) => {
             let mut bytes = part(*percent);
-            let place = bytes.len() * at / 100;
-            if let Some(byte) = bytes.get_mut(place) {
+            let position = bytes.len() * at / 100;
+            if let Some(byte) = bytes.get_mut(position) {
                 *byte ^= 16;
             }
             (bytes, false)
@@ -169,6 +177,7 @@ proptest! {
         run(async {
             let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
             let (mut all, mut right) = (0, 0);
+
             for (number, (len, left)) in left.iter().enumerate() {
                 let name = format!("{number}.sst");
                 let content: Vec<u8> = (0..*len).map(|at| (at * 7 + at / 256 + number) as u8).collect();
@@ -179,11 +188,13 @@ proptest! {
             if extra {
                 fs::write(into.path().join("77.sst"), "of another copy").unwrap();
             }
+
             let outcome = transfer(from.path(), into.path(), 10_000_000, 0).await;
             outcome.sent.unwrap();
             outcome.received.unwrap();
             assert_eq!(files(from.path()), files(into.path()));
-            assert_eq!((outcome.bytes, outcome.reused), ((all - right) as u64, right as u64));
+            assert_eq!(outcome.bytes, (all - right) as u64);
+            assert_eq!(outcome.reused, right as u64);
         });
     }
 }
@@ -196,6 +207,7 @@ fn an_interrupted_transfer_resumes() {
         let all: u64 = files(from.path()).iter().map(|(_, content)| content.len() as u64).sum();
         let ours = TestCa::new(CLUSTER);
         let (mut tries, mut passed) = (0, 0);
+
         loop {
             tries += 1;
             let (one, two) = (ours.manager(1), ours.manager(2));
@@ -222,16 +234,17 @@ fn an_interrupted_transfer_resumes() {
             };
             let send = one.send_snapshot(NodeId(2), &to, Bytes::new(), from.path(), (&pace, &out));
             let both = async { tokio::join!(send, receive) };
-            let ended = tokio::select! {
+            let is_complete = tokio::select! {
                 biased;
                 (sent, received) = both => { sent.unwrap(); received.unwrap(); true }
                 () = broken => false,
             };
             passed += arriving.totals().0;
-            if ended {
+            if is_complete {
                 break;
             }
         }
+
         assert_eq!(files(from.path()), files(into.path()));
         // A chunk that was not on disk at the interruption is sent again. A chunk that was just
         // written was not counted.
@@ -312,10 +325,12 @@ fn corrupted_frames_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let into = |name: &str| dir.path().join(name);
         transfer_modified("file", |_| {}, &into("good")).await.unwrap();
+
         let check = async |case: &str, name: &str, bend: fn(&mut Vec<Bytes>), expect: &str| {
             let text = transfer_modified(name, bend, &into(case)).await.unwrap_err().to_string();
             assert!(text.contains(expect), "{text:?} does not contain {expect:?}");
         };
+
         check("flip", "file", |frames| flip(&mut frames[2]), "the checksum of a chunk").await;
         check("short", "file", |frames| drop(frames.pop()), "connection was lost").await;
         check("shorter", "file", |frames| drop(frames.drain(2..)), "connection was lost").await;
@@ -325,6 +340,7 @@ fn corrupted_frames_are_detected() {
             *frames = crate::bulk::transfer_frames("file", 5, b"some bytes")
         };
         check("beyond", "file", beyond, "resumes at an offset that was not offered").await;
+
         for name in
             ["../escape", "/etc/passwd", ".hidden", "", "a/b", "a\0b", "..", &"x".repeat(300)]
         {

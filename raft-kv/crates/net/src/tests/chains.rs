@@ -29,7 +29,8 @@ fn params(name: &str, ca: BasicConstraints, days: u32) -> CertificateParams {
     params.is_ca = IsCa::Ca(ca);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let now = time::OffsetDateTime::from(SystemTime::now());
-    (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
+    params.not_before = now - DAY;
+    params.not_after = now + DAY * days;
     params
 }
 
@@ -38,6 +39,7 @@ fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) ->
     let mut above = params(name, BasicConstraints::Constrained(depth + 1), 3650);
     let root = above.self_signed(&key).unwrap().der().to_vec();
     let mut chain = vec![root];
+
     for height in (0..depth).rev() {
         let (next, below) = (
             KeyPair::generate_for(kind).unwrap(),
@@ -45,8 +47,10 @@ fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) ->
         );
         let cert = below.signed_by(&next, &Issuer::from_params(&above, &key)).unwrap();
         chain.insert(0, cert.der().to_vec());
-        (key, above) = (next, below);
+        key = next;
+        above = below;
     }
+
     let pem: String =
         chain.iter().map(|der| pem::encode(&pem::Pem::new("CERTIFICATE", &der[..]))).collect();
     let own: CustomRoot = custom_root_from_pem(&pem, Some(&key.serialize_pem()), None).unwrap();
@@ -98,6 +102,7 @@ fn a_chain_is_accepted_with_either_root() {
             check_chain(&only(&new), &chain, server).unwrap();
             check_chain(&only(&old), &chain, server).unwrap();
             check_chain(&only(&other), &chain, server).unwrap_err();
+
             // Without the cross certificate, the chain leads only to the new root.
             let plain = &chain[..=usize::from(new_depth)];
             check_chain(&only(&new), plain, server).unwrap();
@@ -146,6 +151,7 @@ fn rotated(rotations: usize) -> (CustomCa, Vec<Vec<u8>>) {
             signs,
         }
     };
+
     let mut newest = ca(RootKey::generate(CLUSTER, now), None);
     let mut roots = vec![newest.signs.cert_der().to_vec()];
     for _ in 0..rotations {
@@ -164,6 +170,7 @@ fn rotated(rotations: usize) -> (CustomCa, Vec<Vec<u8>>) {
 fn members_are_accepted_by_clients_that_missed_rotations() {
     let (newest, roots) = rotated(MAX_MISSED_ROTATIONS + 1);
     let (leaf, now) = (leaf(&newest, Role::Manager), SystemTime::now());
+
     let chain_at = |at: SystemTime| {
         let above = certificates_above_leaf(&newest.authority, at).unwrap();
         std::iter::once(leaf.clone())
@@ -178,14 +185,18 @@ fn members_are_accepted_by_clients_that_missed_rotations() {
         )
         .is_ok()
     };
+
     let accepted: Vec<bool> = roots.iter().map(|root| accepts(root, &chain_at(now))).collect();
     assert_eq!(accepted[..2], [false, true], "the chain has a limit");
     assert!(accepted[1..].iter().all(|accepted| *accepted), "{accepted:?}");
+
     let stranger = RootKey::generate(CLUSTER, now).cert_der().to_vec();
     assert!(!accepts(&stranger, &chain_at(now)));
+
     // Each link is needed for the earlier ones.
     let shorter = [&chain_at(now)[..2], &chain_at(now)[3..]].concat();
     assert!(accepts(&roots[MAX_MISSED_ROTATIONS], &shorter) && !accepts(&roots[1], &shorter));
+
     // Expired links are not sent.
     assert_eq!(chain_at(now + CROSS_VALIDITY + DAY), std::slice::from_ref(&leaf));
 }

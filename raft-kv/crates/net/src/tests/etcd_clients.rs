@@ -83,7 +83,8 @@ fn certificates_of_the_client_ca_name_users() {
 
     let peer = handshake(&live, &app).unwrap();
     assert_eq!(peer.certificate().common_name().map(|name| &**name), Some("app"));
-    assert_eq!((peer.identity().cluster, peer.identity().role), (CLUSTER, Role::Client));
+    assert_eq!(peer.identity().cluster, CLUSTER);
+    assert_eq!(peer.identity().role, Role::Client);
     run(live.https_admitted(&peer)).unwrap();
     assert_eq!(live.check_again_at(&peer), peer.expires());
     assert_eq!(live.still_admits(&peer, SystemTime::now()), Ok(()));
@@ -99,7 +100,8 @@ fn certificates_of_the_client_ca_name_users() {
 
     // Certificates of the cluster work as before.
     let own = handshake(&live, &ours.node(2, Role::Client)).unwrap();
-    assert_eq!((own.identity().node, own.certificate().common_name()), (NodeId(2), None));
+    assert_eq!(own.identity().node, NodeId(2));
+    assert_eq!(own.certificate().common_name(), None);
 
     let mut expired = named("app");
     expired.not_after = (SystemTime::now() - DAY).into();
@@ -180,7 +182,8 @@ fn nodes_stay_nodes_if_the_client_ca_is_that_of_the_cluster() {
     let root = pem_of("CERTIFICATE", ours.root.cert_der());
     live.set_etcd_client_tls(EtcdClientTls::default().with_client_ca(root.as_bytes()).unwrap());
     let worker = handshake(&live, &ours.node(2, Role::Worker)).unwrap();
-    assert_eq!((worker.identity().role, worker.certificate().common_name()), (Role::Worker, None));
+    assert_eq!(worker.identity().role, Role::Worker);
+    assert_eq!(worker.certificate().common_name(), None);
     assert_eq!(handshake(&live, &ours.node(66, Role::Client)).unwrap_err().reason, "removed");
 }
 
@@ -206,24 +209,28 @@ fn ambiguous_common_names_are_no_users() {
 fn etcd_clients_get_the_certificate_that_they_trust() {
     let (ours, theirs) = (TestCa::new(CLUSTER), OperatorCa::new());
     let live = listener(&ours);
+
     let mut params = named("node1");
     params.subject_alt_names =
         CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned))
             .unwrap()
             .subject_alt_names;
     let server = theirs.issue(&params);
+
     // kubeadm's keys have the older form, which is a part of the newer one.
     let key = pem_of("RSA PRIVATE KEY", &server.key[26..]);
     let chain = pem_of("CERTIFICATE", &server.chain[0]);
     let tls =
         trusting(&[&theirs]).with_server_certificate(chain.as_bytes(), key.as_bytes()).unwrap();
     live.set_etcd_client_tls(tls);
+
     let app = theirs.client("app");
     for host in ["localhost", "127.0.0.1"] {
         let (_, shown) =
             handshake_trusting(std::slice::from_ref(&theirs.cert), &live, &app, host).unwrap();
         assert_eq!(shown, server.chain[0]);
     }
+
     // Workers know only the cluster's root.
     let worker = ours.node(2, Role::Worker);
     let (_, shown) =

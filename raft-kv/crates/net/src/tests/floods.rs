@@ -189,13 +189,13 @@ fn joining_nodes_do_not_use_up_the_connections_of_others() {
     run(async {
         let (ours, server) = echo_server();
         let mut joining = Vec::new();
-        let refused = loop {
+        let rejection = loop {
             match MemberConnection::join(&[addr(&server)], &ours.token()).await {
                 Ok(connection) => joining.push(connection),
                 Err(error) => break error.to_string(),
             }
         };
-        assert!(refused.contains("too many connections"), "{refused}");
+        assert!(rejection.contains("too many connections"), "{rejection}");
         assert_eq!(joining.len(), PoolSizes::default().handshakes);
         dial_client(&server, &ours.node(3, Role::Client)).await.unwrap();
     });

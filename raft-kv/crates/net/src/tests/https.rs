@@ -39,6 +39,7 @@ pub(super) fn handshake_trusting(
     for root in der(trusted) {
         roots.add(root).unwrap();
     }
+
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -49,10 +50,12 @@ pub(super) fn handshake_trusting(
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
         config.with_client_auth_cert(der(&own.chain), key).unwrap()
     };
+
     let name = ServerName::try_from(host).unwrap();
     let mut client = ClientConnection::new(Arc::new(config), name).unwrap();
     let mut server =
         ServerConnection::new(live.https_config(&[b"h2"], &Default::default())).unwrap();
+
     while server.is_handshaking() {
         let mut wire = Vec::new();
         while client.wants_write() {
@@ -62,6 +65,7 @@ pub(super) fn handshake_trusting(
         server
             .process_new_packets()
             .map_err(|error| HandshakeError::from_io_error(&std::io::Error::other(error)))?;
+
         let mut wire = Vec::new();
         while server.wants_write() {
             server.write_tls(&mut wire).unwrap();
@@ -69,8 +73,9 @@ pub(super) fn handshake_trusting(
         client.read_tls(&mut &wire[..]).unwrap();
         client.process_new_packets().expect("the listener presents a valid certificate");
     }
-    let shown = client.peer_certificates().unwrap()[0].to_vec();
-    live.https_peer(&server, &Default::default()).map(|peer| (peer.unwrap(), shown))
+
+    let certificate = client.peer_certificates().unwrap()[0].to_vec();
+    live.https_peer(&server, &Default::default()).map(|peer| (peer.unwrap(), certificate))
 }
 
 pub(super) fn listener(authority: &TestCa) -> LiveTrust {
@@ -83,19 +88,21 @@ fn only_nodes_of_this_cluster_are_admitted() {
     let live = listener(&ours);
     live.set_standing(only_removed(66));
     let check = |own: Credentials, expect: Result<Role, &str>| {
-        let got = handshake(&live, &own);
-        match (got, expect) {
+        let result = handshake(&live, &own);
+        match (result, expect) {
             (Ok(peer), Ok(role)) => {
                 assert_eq!(peer.identity(), own.identity().unwrap());
-                assert_eq!((peer.identity().role, peer.leaf()), (role, &own.chain[0][..]));
+                assert_eq!(peer.identity().role, role);
+                assert_eq!(peer.leaf(), &own.chain[0][..]);
                 assert_eq!(live.still_admits(&peer, SystemTime::now()), Ok(()));
                 let late = live.still_admits(&peer, peer.expires() + DAY).unwrap_err();
                 assert_eq!(late.reason, "expired");
             }
             (Err(fault), Err(reason)) => assert_eq!(fault.reason, reason, "{fault}"),
-            (got, expect) => panic!("{got:?}, not {expect:?}"),
+            (result, expect) => panic!("{result:?}, not {expect:?}"),
         }
     };
+
     check(ours.node(2, Role::Client), Ok(Role::Client));
     check(ours.node(2, Role::Manager), Ok(Role::Manager));
     check(Credentials::default(), Err("no_certificate"));
@@ -131,6 +138,7 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
     let (new, old) = (ours.node(2, Role::Client), ours.node(2, Role::Client));
     let peer = handshake(&live, &old).unwrap();
     assert_eq!(live.check_again_at(&peer), peer.expires());
+
     let replaced = SystemTime::now();
     let key = |of: &Credentials| Some(key_digest_of(&of.chain[0]).unwrap());
     let record = CertifiedNode {
@@ -140,10 +148,12 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
         ..CertifiedNode::new(NodeId(2), Role::Client, "tester", RootDigest::default())
     };
     live.set_records(move |_| Some(record.clone()));
+
     let ends = replaced + limits::REPLACED_CERTIFICATE_GRACE;
     assert_eq!(live.check_again_at(&peer), ends);
     assert_eq!(live.still_admits(&peer, replaced), Ok(()));
     assert_eq!(live.still_admits(&peer, ends).unwrap_err().reason, REPLACED);
+
     // A forged certificate passes the handshake, but is never admitted.
     let forged = handshake(&live, &ours.node(2, Role::Client)).unwrap();
     assert_eq!(run(live.https_admitted(&forged)).unwrap_err().reason, REPLACED);
@@ -166,6 +176,7 @@ fn member_with_hosts() -> (LiveTrust, Credentials) {
         };
         issue(&ours.root, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap()
     };
+
     let credentials = Credentials {
         chain: split_hosts(&HOSTS.map(str::to_owned)).into_iter().map(leaf).collect(),
         key: key.der().to_vec(),
@@ -196,9 +207,11 @@ fn host_names_are_shown_only_to_clients_that_ask_for_one() {
 #[test]
 fn hidden_addresses_are_shown_to_nobody() {
     let (live, _) = member_with_hosts();
-    let shown = |name| hosts_in(&live.current().key_for_host(name, true).cert[0]);
-    assert!([None, Some("localhost"), Some(TLS_NAME)].map(shown).iter().all(Vec::is_empty));
-    assert_eq!(shown(Some("kv.internal")), ["kv.internal", "node-1.internal"]);
+    let certificate_hosts = |name| hosts_in(&live.current().key_for_host(name, true).cert[0]);
+    assert!(
+        [None, Some("localhost"), Some(TLS_NAME)].map(certificate_hosts).iter().all(Vec::is_empty)
+    );
+    assert_eq!(certificate_hosts(Some("kv.internal")), ["kv.internal", "node-1.internal"]);
 }
 
 /// Whether a client accepts the certificate of a listener, if it connects to `host`.

@@ -77,11 +77,11 @@ fn frames_arrive_whole_and_in_order() {
             if n % 500 == 499 {
                 one.net.send(NodeId(2), vec![(FramePriority::Urgent, "vote".into())]);
                 for m in n - 499..=n {
-                    let mut got = two.frame().await;
-                    if got.1 == "vote" {
-                        got = two.frame().await;
+                    let mut actual = two.frame().await;
+                    if actual.1 == "vote" {
+                        actual = two.frame().await;
                     }
-                    assert_eq!(got, (NodeId(1), frame(m)));
+                    assert_eq!(actual, (NodeId(1), frame(m)));
                 }
             }
         }
@@ -96,6 +96,7 @@ fn a_frame_over_the_limit_closes_the_connection() {
         let largest = Bytes::from(vec![1; limits::MAX_FRAME_BYTES]);
         one.net.send(NodeId(2), append(largest.clone()));
         assert_eq!(two.frame().await.1, largest);
+
         let rogue = ours.manager(3);
         let connection = rogue
             .dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2)))
@@ -106,6 +107,7 @@ fn a_frame_over_the_limit_closes_the_connection() {
         connection.quic.closed().await;
         let rejection = crate::refusal::refusal_of(&connection.quic).unwrap().to_string();
         assert!(rejection.contains("the limit is"), "{rejection}");
+
         one.net.send(NodeId(2), append("others go on"));
         assert_eq!(&two.frame().await.1[..], b"others go on");
     });
@@ -122,17 +124,20 @@ fn a_one_way_stream_needs_few_acknowledgements() {
             .await
             .unwrap();
         let mut stream = connection.quic.open_uni().await.unwrap();
+
         let packets = || {
             let stats = connection.quic.stats();
             (stats.udp_tx.datagrams, stats.udp_rx.datagrams)
         };
         let before = packets();
         let frame = Bytes::from(vec![3; 1000]);
+
         for _ in 0..500 {
             stream.write_all(&(frame.len() as u32).to_le_bytes()).await.unwrap();
             stream.write_all(&frame).await.unwrap();
             assert_eq!(two.frame().await.1, frame);
         }
+
         let after = packets();
         let (sent, back) = (after.0 - before.0, after.1 - before.1);
         assert!(sent >= 500 && back * 4 < sent, "{back} packets came back for {sent}");
@@ -145,13 +150,14 @@ fn traffic_is_counted_for_each_peer() {
         let (mut one, mut two) = pair(&TestCa::new(CLUSTER), 16).await;
         one.net.send(NodeId(2), append("12345"));
         two.frame().await;
+
         // A new member connects to the others before they have it in their state.
         two.net.set_peers(vec![(NodeId(1), addr(&one.endpoint))]);
         let received = two.net.traffic().remove(0);
-        assert_eq!(
-            (received.member, received.received_bytes, received.sent_bytes),
-            (NodeId(1), 5, 0)
-        );
+        assert_eq!(received.member, NodeId(1));
+        assert_eq!(received.received_bytes, 5);
+        assert_eq!(received.sent_bytes, 0);
+
         let sent = loop {
             let sent = one.net.traffic().remove(0);
             if sent.sent_bytes > 0 {
@@ -159,9 +165,12 @@ fn traffic_is_counted_for_each_peer() {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
-        assert_eq!((sent.member, sent.connected, sent.sent_bytes), (NodeId(2), true, 5));
+        assert_eq!(sent.member, NodeId(2));
+        assert!(sent.connected);
+        assert_eq!(sent.sent_bytes, 5);
         assert!(sent.round_trip.sum() > Duration::ZERO);
         assert_eq!(sent.send_failures, 0);
+
         two.endpoint.close().await;
         one.until(PeerEvent::Disconnected(NodeId(2))).await;
         one.net.send(NodeId(2), append("lost"));
@@ -302,12 +311,13 @@ async fn overtaken() -> Vec<Bytes> {
                       text: &'static str| {
         let _ = crate::frame::write_frames(&mut streams[at].1, [Bytes::from(text)]).await;
     };
+
     send(1, &mut streams, "new").await;
-    let mut got = vec![two.frame().await.1];
+    let mut actual = vec![two.frame().await.1];
     send(0, &mut streams, "old").await;
     let late = tokio::time::timeout(Duration::from_millis(200), two.frame()).await;
-    got.extend(late.ok().map(|(_, frame)| frame));
-    got
+    actual.extend(late.ok().map(|(_, frame)| frame));
+    actual
 }
 
 #[test]
@@ -365,6 +375,7 @@ fn only_connections_for_raft_messages_use_their_runtime() {
     let mut peers = tokio::runtime::Builder::new_multi_thread();
     let peers = peers.worker_threads(1).thread_name("peers").enable_all().build().unwrap();
     let on_peers = Arc::new(AtomicBool::new(false));
+
     run(async {
         let trust = LiveTrust::new(ours.node(1, Role::Manager)).unwrap();
         let admitted_on_peers = on_peers.clone();
@@ -382,6 +393,7 @@ fn only_connections_for_raft_messages_use_their_runtime() {
             )
             .unwrap(),
         );
+
         let two = ours.manager(2);
         for (purpose, expect) in
             [(ConnectionPurpose::Client, false), (ConnectionPurpose::Peer, true)]
@@ -390,6 +402,7 @@ fn only_connections_for_raft_messages_use_their_runtime() {
             assert_eq!(on_peers.load(Ordering::Relaxed), expect, "{purpose:?}");
         }
     });
+
     peers.shutdown_background();
 }
 

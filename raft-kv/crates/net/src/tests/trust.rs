@@ -29,9 +29,9 @@ fn a_man_in_the_middle_with_the_public_root_is_rejected() {
     run(async {
         let (ours, theirs) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
         // The attacker's own leaf, followed by the cluster's public root.
-        let mut shown = theirs.node(1, Role::Manager);
-        shown.roots.push(ours.root.cert_der().to_vec());
-        let server = serve_echo(bind(shown, 0));
+        let mut certificate = theirs.node(1, Role::Manager);
+        certificate.roots.push(ours.root.cert_der().to_vec());
+        let server = serve_echo(bind(certificate, 0));
         refused(MemberConnection::join(&[addr(&server)], &ours.token()).await, "untrusted root");
         // A valid client certificate does not make it a manager either.
         let mut client = ours.node(1, Role::Client);
@@ -82,20 +82,25 @@ fn foreign_and_expired_certificates_are_rejected_with_a_reason() {
     run(async {
         let (ours, theirs) = (TestCa::new(CLUSTER), TestCa::new(ClusterId(0xc2)));
         let server = serve_echo(ours.manager(1));
+
         let mut stranger = theirs.node(2, Role::Client);
         refused(
             dial_client(&server, &stranger).await,
             "the server's certificate is signed by an untrusted root",
         );
+
         // The cluster does not admit a foreign client that trusts its root either.
         stranger.roots = vec![ours.root.cert_der().to_vec()];
         refused(dial_client(&server, &stranger).await, "belongs to another cluster");
+
         let own = bind(ours.with_other_id().node(2, Role::Manager), 0);
         refused(own.connect_to(&addr(&server), None).await, "belongs to another cluster");
+
         let old = ours.node_at(2, Role::Client, SystemTime::now() - 100 * DAY);
         refused(dial_client(&server, &old).await, "has expired");
         let early = ours.node_at(2, Role::Client, SystemTime::now() + 3 * DAY);
         refused(dial_client(&server, &early).await, "certificate");
+
         let expired =
             serve_echo(bind(ours.node_at(3, Role::Manager, SystemTime::now() - 100 * DAY), 0));
         refused(
@@ -414,17 +419,20 @@ fn credentials_can_be_replaced_while_serving() {
         let (old, new) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
         let server = serve_echo(old.manager(1));
         let before = dial_client(&server, &old.node(2, Role::Client)).await.unwrap();
+
         let mut both = old.node(1, Role::Manager);
         both.roots.push(new.root.cert_der().to_vec());
         server.live().swap(both).unwrap();
         let mut moved = new.node(2, Role::Client);
         moved.roots.push(old.root.cert_der().to_vec());
         dial_client(&server, &moved).await.unwrap();
+
         server.live().swap(new.node(1, Role::Manager)).unwrap();
         dial_client(&server, &new.node(2, Role::Client)).await.unwrap();
         let mut left = old.node(3, Role::Client);
         left.roots.push(new.root.cert_der().to_vec());
         refused(dial_client(&server, &left).await, "the peer does not trust its root");
+
         before.call("open connections stay".into()).await.unwrap();
         assert!(server.live().swap(new.node(9, Role::Manager)).is_err());
         assert!(server.live().swap(Credentials::default()).is_err());
@@ -443,6 +451,7 @@ async fn with_replaced_root(
     let roots = vec![new.root.cert_der().to_vec()];
     let client = Credentials { roots: roots.clone(), ..old.node(2, Role::Client) };
     let member = Credentials { roots, ..old.node(3, Role::Manager) };
+
     let record = |id, role, of: &Credentials| {
         let (key, previous_key) = keys(key_of(of));
         CertifiedNode {
@@ -453,6 +462,7 @@ async fn with_replaced_root(
     };
     let records = [record(2, Role::Client, &client), record(3, Role::Manager, &member)];
     server.live().set_records(move |id| records.iter().find(|node| node.id == id).cloned());
+
     let member = serve_echo(bind(member, 0));
     [
         dial_client(&server, &client).await.map(drop),
@@ -484,14 +494,17 @@ fn single_and_streamed_requests_get_responses() {
         )
         .await
         .unwrap();
+
         let big = Bytes::from(vec![7; limits::MAX_REQUEST_BYTES]);
         let (one, two) = tokio::join!(client.call("a".into()), client.call(big.clone()));
         assert_eq!(&one.unwrap()[..], b"0000000000000002:a");
         assert_eq!(two.unwrap().len(), big.len() + 17);
+
         let mut stream = client.open_stream("1".into()).await.unwrap();
         assert_eq!(&stream.next().await.unwrap().unwrap()[..], b"0000000000000002:1");
         stream.finish();
         assert!(stream.next().await.unwrap().is_none());
+
         refused(client.call(Bytes::from(vec![0; 2 * big.len()])).await, "the limit is");
         client.call("still here".into()).await.unwrap();
         drop(server);
@@ -503,8 +516,8 @@ fn a_too_large_join_request_is_rejected() {
     run(async {
         let (ours, server) = echo_server();
         let joiner = MemberConnection::join(&[addr(&server)], &ours.token()).await.unwrap();
-        let answer = joiner.call(Bytes::from(vec![0; 100_000])).await.unwrap();
-        assert!(answer.starts_with(b"rejected: the request has 100000 bytes"), "{answer:?}");
+        let response = joiner.call(Bytes::from(vec![0; 100_000])).await.unwrap();
+        assert!(response.starts_with(b"rejected: the request has 100000 bytes"), "{response:?}");
     });
 }
 

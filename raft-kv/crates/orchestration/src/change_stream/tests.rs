@@ -77,6 +77,7 @@ impl Follower {
             step = self.follow.next() => step,
             () = std::future::ready(()) => return false,
         };
+
         match step {
             Ok(step) => {
                 assert!(
@@ -114,6 +115,7 @@ impl Follower {
 
 async fn carry_out(world: &TestStore, orch: &Orch, step: Step) {
     let id = |number: u8| format!("t{number}");
+
     match step {
         Step::Create(number) => {
             let task = crate::session::tests::task(&id(number), &[]);
@@ -153,6 +155,7 @@ fn check(steps: &[Step]) -> bool {
         let orch = Orchestrator::new(world.clone(), TestClock::new());
         let mut objects = Follower::new(&orch, FollowTarget::Objects("service".into()));
         let mut tasks = Follower::new(&orch, FollowTarget::Tasks);
+
         for step in steps {
             carry_out(&world, &orch, *step).await;
             for follower in [&mut objects, &mut tasks] {
@@ -166,19 +169,21 @@ fn check(steps: &[Step]) -> bool {
                 }
             }
         }
+
         // Use up the remaining injected failures.
         while orch.task("none").await.is_err() {}
         objects.drain(&orch).await;
         tasks.drain(&orch).await;
+
         let stored = orch.tasks(TaskBy::All, Page::all()).await.unwrap().items;
         let stored: BTreeMap<_, _> = stored
             .into_iter()
             .map(|task| (task.id, (task.version, Some(task.status.state))))
             .collect();
         let kept = orch.objects("service", ObjectBy::All, Page::all()).await.unwrap().items;
-        let kept: BTreeMap<_, _> =
+        let stored_objects: BTreeMap<_, _> =
             kept.into_iter().map(|it| (it.key.id, (it.version, None))).collect();
-        tasks.known == stored && objects.known == kept
+        tasks.known == stored && objects.known == stored_objects
     })
 }
 

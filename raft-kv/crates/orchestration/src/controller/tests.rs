@@ -84,6 +84,7 @@ async fn a_failing_key_is_repeated_with_growing_pauses_and_delays_no_other() {
     manager.orchestrator.create(bad).await.unwrap();
     let panics = manager.deploy("panics").await;
     let ticks = manager.deploy("ticks").await;
+
     manager.start(async |leader, id| {
         if id == "bad" {
             leader
@@ -94,11 +95,13 @@ async fn a_failing_key_is_repeated_with_growing_pauses_and_delays_no_other() {
         Ok(Next::After(Duration::from_secs(25)))
     });
     sleep(2 * MINUTE).await;
+
     let pauses = |key: &str| -> Vec<u128> {
         let times: Vec<_> =
             manager.calls.lock().iter().filter(|(of, _)| of == key).map(|(_, at)| *at).collect();
         times.windows(2).map(|pair| (pair[1] - pair[0]).as_millis()).collect()
     };
+
     // Jitter shortens each pause by up to half.
     let bounds = [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000];
     for failing in [pauses("bad"), pauses(&panics)] {
@@ -174,13 +177,16 @@ async fn a_large_batch_is_divided_and_the_loads_follow_it() {
         orchestrator.describe_worker(NodeId(id), "".into(), "".into()).await.unwrap();
         orchestrator.set_worker_state(NodeId(id), state).await.unwrap();
     }
+
     // With these, the first group has too many keys.
     let labels = Vec::from_iter((0..20).map(|name| (name.to_string(), String::new())));
     let task = |slot| Task::new("web", slot, "spec").labels(labels.clone()).assigned(NodeId(1));
+
     let before = orchestrator.store().revision();
     let created = (0..130).map(|slot| Change::CreateTask(task(slot), None));
     assert_eq!(orchestrator.apply_all(created.collect()).await, Ok(before + 3));
     cache.catch_up().await.unwrap();
+
     let ids = Vec::from_iter(cache.state().tasks_on(NodeId(1)).map(|task| task.id.clone()));
     orchestrator
         .apply_all(ids[4..].iter().cloned().map(Change::DeleteTask).collect())
@@ -190,6 +196,7 @@ async fn a_large_batch_is_divided_and_the_loads_follow_it() {
     let failed = TaskStatus::new(TaskState::Failed, orchestrator.clock().now());
     orchestrator.report(NodeId(1), vec![(ids[1].clone(), failed)]).await.unwrap();
     cache.catch_up().await.unwrap();
+
     let stored =
         orchestrator.tasks(TaskBy::Service("web".into()), Page::all()).await.unwrap().items;
     for state in [cache.state(), orchestrator.cache().await.unwrap().state()] {

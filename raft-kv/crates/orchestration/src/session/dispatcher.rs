@@ -174,8 +174,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         };
         let notify = async {
             loop {
-                let ended = async { self.watch().await?.await }.await;
-                retry("the sessions of workers are not notified of changes", ended).await;
+                let result = async { self.watch().await?.await }.await;
+                retry("the sessions of workers are not notified of changes", result).await;
             }
         };
         let track = async {

@@ -108,18 +108,18 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     /// [`Rejection::ObjectNotFound`] if the worker has no record of this member, and errors of the
     /// store.
     pub async fn heard(&self, node: NodeId) -> Result<u32, Error> {
-        let ended = || Rejection::ObjectNotFound { what: "record of this session".into() };
+        let session_ended = || Rejection::ObjectNotFound { what: "record of this session".into() };
         let slowdown = {
             let state = &mut *self.state.lock();
             let worker = state.workers.get_mut(&node).filter(|worker| worker.is_present());
-            let worker = worker.ok_or_else(ended)?;
+            let worker = worker.ok_or_else(session_ended)?;
             worker.deadline = self.deadline(state.age, worker.slowdown);
             worker.slowdown
         };
 
         if self.confirmed_lease(slowdown).is_none() {
             let _turn = self.confirming.lock().await;
-            self.confirm(slowdown).await?.ok_or_else(ended)?;
+            self.confirm(slowdown).await?.ok_or_else(session_ended)?;
         }
         Ok(slowdown)
     }

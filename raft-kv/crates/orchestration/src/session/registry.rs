@@ -236,18 +236,22 @@ mod tests {
         let one = registry.add(NodeId(1), [1, 0], 10).unwrap();
         let two = registry.add(NodeId(2), [2, 0], 10).unwrap();
         let changes = || (one.borrow().changes, two.borrow().changes);
+
         registry.needs(NodeId(1), [1, 0], [object("a"), object("b")].iter());
         registry.needs(NodeId(2), [2, 0], [object("b")].iter());
         assert_eq!(changes(), (1, 1), "new objects are read once more");
+
         registry.tasks_changed(vec![(NodeId(1), None)]);
         assert_eq!(changes(), (2, 1));
         registry.object_changed(&object("b"));
         assert_eq!(changes(), (3, 2));
         registry.object_changed(&object("a"));
         assert_eq!(changes(), (4, 2));
+
         registry.needs(NodeId(1), [1, 0], [object("b")].iter());
         registry.object_changed(&object("a"));
         assert_eq!(changes(), (4, 2));
+
         registry.remove(NodeId(1), [1, 0]);
         registry.remove(NodeId(2), [2, 0]);
         assert!(registry.0.lock().needing.is_empty());

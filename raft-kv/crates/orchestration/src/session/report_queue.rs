@@ -62,10 +62,12 @@ impl ReportQueue {
         let reports: Arc<Vec<NodeReport>> = Arc::new(reports.collect());
 
         loop {
-            let (answer, answered) = oneshot::channel();
-            self.queue.lock().push_back(QueuedReport { reports: reports.clone(), answer });
-            if let Some(answer) = self.commit_batches(orchestrator, answered).await {
-                return answer;
+            let (response, answered) = oneshot::channel();
+            self.queue
+                .lock()
+                .push_back(QueuedReport { reports: reports.clone(), answer: response });
+            if let Some(response) = self.commit_batches(orchestrator, answered).await {
+                return response;
             }
         }
     }
@@ -81,7 +83,7 @@ impl ReportQueue {
         loop {
             let permit = tokio::select! {
                 biased;
-                answer = &mut answered => return answer.ok(),
+                response = &mut answered => return response.ok(),
                 permit = self.permits.acquire() => permit.expect("the semaphore is never closed"),
             };
 

@@ -275,9 +275,9 @@ async fn read_tasks<S: KeyValueStore>(
     revision: Revision,
 ) -> Result<Vec<Option<Task>>, Error> {
     let keys = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]);
-    let found = read(store, keys, revision, false).await?;
+    let kvs = read(store, keys, revision, false).await?;
     let mut tasks = Vec::with_capacity(ids.len());
-    for pair in found.chunks(2) {
+    for pair in kvs.chunks(2) {
         let task = match &pair[0] {
             Some(kv) => Some(task_of(kv, pair[1].as_ref())?),
             None => None,
@@ -292,9 +292,9 @@ async fn read_objects<S: KeyValueStore>(
     keys: &[ObjectKey],
     revision: Revision,
 ) -> Result<Vec<Option<RequiredObject>>, Error> {
-    let found = read(store, keys.iter().map(layout::object), revision, false).await?;
-    let mut objects = Vec::with_capacity(found.len());
-    for kv in &found {
+    let kvs = read(store, keys.iter().map(layout::object), revision, false).await?;
+    let mut objects = Vec::with_capacity(kvs.len());
+    for kv in &kvs {
         let Some(object) = kv.as_ref().map(|kv| object_of(kv, None)).transpose()? else {
             objects.push(None);
             continue;
@@ -315,9 +315,9 @@ async fn read_revisions<S: KeyValueStore>(
     let mut existing = Vec::new();
     for keys in keys.chunks(LOOK_AT_ONCE) {
         let found = read(store, keys.iter().map(layout::object), revision, true).await?;
-        let found =
+        let versions =
             keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
-        existing.extend(found);
+        existing.extend(versions);
     }
     Ok(existing)
 }
@@ -342,8 +342,8 @@ async fn read<S: KeyValueStore>(
         return Ok(Vec::new());
     }
 
-    let (_, answer) = store.txn(Txn { success, ..Default::default() }).await?;
-    let kvs = answer.responses.into_iter().map(|response| match response {
+    let (_, reply) = store.txn(Txn { success, ..Default::default() }).await?;
+    let kvs = reply.responses.into_iter().map(|response| match response {
         TxnOpResponse::Range(mut found) => Ok(found.kvs.pop()),
         _ => Err(Rejection::Malformed { what: "the response to a read".into() }.into()),
     });

@@ -45,9 +45,10 @@ fn a_slot_is_missing_unless_its_task_runs_on_a_ready_worker_or_is_complete() {
     }
 
     let counts = run(orch.counts()).unwrap();
-    let found = counts.services.values().map(|Replicas { running, wanted }| (*running, *wanted));
-    assert_eq!(Vec::from_iter(found), [(0, 3), (1, 1), (1, 3), (1, 2)]);
-    assert_eq!((counts.missing_tasks(), counts.tasks[&Running]), (6, 5));
+    let replicas = counts.services.values().map(|Replicas { running, wanted }| (*running, *wanted));
+    assert_eq!(Vec::from_iter(replicas), [(0, 3), (1, 1), (1, 3), (1, 2)]);
+    assert_eq!(counts.missing_tasks(), 6);
+    assert_eq!(counts.tasks[&Running], 5);
 }
 
 #[test]

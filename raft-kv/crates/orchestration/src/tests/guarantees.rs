@@ -17,8 +17,8 @@ use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
 
 fn calls<T>(world: &TestStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
     world.take_calls();
-    let done = run(call);
-    (done, world.take_calls())
+    let result = run(call);
+    (result, world.take_calls())
 }
 
 #[test]
@@ -30,12 +30,15 @@ fn a_report_costs_one_read_and_one_transaction() {
     let reports: Vec<_> =
         (0..32).map(|id| (format!("t{id:02}"), status(TaskState::Running))).collect();
     let before = world.revision();
-    let (answers, cost) = calls(&world, orch.report(NodeId(5), reports.clone()));
-    assert_eq!((answers.unwrap(), cost), (vec![Reported::Committed; 32], (1, 1)));
+    let (responses, cost) = calls(&world, orch.report(NodeId(5), reports.clone()));
+    assert_eq!(responses.unwrap(), vec![Reported::Committed; 32]);
+    assert_eq!(cost, (1, 1));
     let changes = world.bench().history(before + 1).unwrap();
-    assert_eq!((changes.len(), changes[0].events.len()), (1, 32));
-    let (answers, cost) = calls(&world, orch.report(NodeId(5), reports));
-    assert_eq!((answers.unwrap(), cost), (vec![Reported::Committed; 32], (1, 0)));
+    assert_eq!(changes.len(), 1);
+    assert_eq!(changes[0].events.len(), 32);
+    let (responses, cost) = calls(&world, orch.report(NodeId(5), reports));
+    assert_eq!(responses.unwrap(), vec![Reported::Committed; 32]);
+    assert_eq!(cost, (1, 0));
 }
 
 #[test]
@@ -43,14 +46,14 @@ fn an_assignment_costs_one_read_and_one_transaction() {
     let (world, orch) = orchestrator();
     run(orch.create_task(task("t", "web", 1, None))).unwrap();
     let (made, cost) = calls(&world, orch.assign("t", NodeId(5)));
-    let made = made.unwrap();
-    assert_eq!(
-        (cost, made.status.state, made.version),
-        ((1, 1), TaskState::Assigned, world.revision())
-    );
-    assert_eq!(run(orch.task("t")).unwrap().unwrap(), made);
+    let created = made.unwrap();
+    assert_eq!(cost, (1, 1));
+    assert_eq!(created.status.state, TaskState::Assigned);
+    assert_eq!(created.version, world.revision());
+    assert_eq!(run(orch.task("t")).unwrap().unwrap(), created);
     let (again, cost) = calls(&world, orch.assign("t", NodeId(5)));
-    assert_eq!((again.unwrap(), cost), (made, (1, 0)));
+    assert_eq!(again.unwrap(), created);
+    assert_eq!(cost, (1, 0));
 }
 
 #[test]
@@ -87,17 +90,21 @@ fn former_leaders_are_rejected() {
     run(orch.describe_worker(NodeId(1), "n".into(), Bytes::new())).unwrap();
     let old = run(Fence::acquire(&world, "test", 3)).unwrap();
     assert_eq!(run(Fence::acquire(&world, "test", 3)).unwrap(), old);
+
     let stale = orch.fenced(old);
     run(stale.create(object("a", "a"))).unwrap();
+
     let new = run(Fence::acquire(&world, "test", 4)).unwrap();
     let fenced = Error::Rejected(Rejection::Fenced { term: 3, held: 4 });
     assert_eq!(run(Fence::acquire(&world, "test", 3)), Err(fenced.clone()));
+
     let before = world.revision();
     assert_eq!(run(stale.create(object("b", "b"))).unwrap_err(), fenced);
     assert_eq!(run(stale.create_task(task("t", "a", 1, None))).unwrap_err(), fenced);
     assert_eq!(run(stale.set_status(&key("service", "a"), "x".into())).unwrap_err(), fenced);
     assert_eq!(run(stale.set_worker_state(NodeId(1), WorkerState::Down)).unwrap_err(), fenced);
     assert_eq!(world.revision(), before);
+
     // Another election has a fence of its own, and so has the store.
     run(Fence::acquire(&world, "other", 500)).unwrap();
     run(crate::acquire_store_fence(&world, 1, orch.now())).unwrap();
@@ -110,21 +117,28 @@ fn all_pages_of_a_listing_show_one_revision() {
     for id in ["a", "b", "c", "d", "e"] {
         run(orch.create_task(task(id, "web", 1, None))).unwrap();
     }
+
     let first = run(orch.tasks(TaskBy::Service("web".into()), Page::first(2))).unwrap();
     run(orch.delete_task("c")).unwrap();
     run(orch.set_desired("d", TaskState::Shutdown)).unwrap();
     run(orch.create_task(task("f", "web", 1, None))).unwrap();
+
     let rest = Page { after: first.next.clone(), limit: 9 };
     let rest = run(orch.tasks(TaskBy::Service("web".into()), rest)).unwrap();
     let ids: Vec<&str> = rest.items.iter().map(|task| task.id.as_str()).collect();
-    assert_eq!((ids, rest.revision, rest.next), (vec!["c", "d", "e"], first.revision, None));
+    assert_eq!(ids, vec!["c", "d", "e"]);
+    assert_eq!(rest.revision, first.revision);
+    assert_eq!(rest.next, None);
     assert_eq!(rest.items[1].desired, TaskState::Running);
     assert!(world.revision() > first.revision);
+
     let other = run(orch.tasks(TaskBy::All, Page { after: first.next.clone(), limit: 9 }));
     assert!(matches!(other, Err(Error::Rejected(Rejection::Invalid { .. }))), "{other:?}");
+
     world.compact();
     let late = run(orch.tasks(TaskBy::Service("web".into()), Page { after: first.next, limit: 9 }));
     assert!(matches!(late, Err(Error::Rejected(Rejection::Compacted { .. }))), "{late:?}");
+
     let none = run(orch.tasks(TaskBy::All, Page::first(0)));
     assert!(matches!(none, Err(Error::Rejected(Rejection::Invalid { .. }))), "{none:?}");
 }
@@ -132,23 +146,26 @@ fn all_pages_of_a_listing_show_one_revision() {
 #[test]
 fn lists_can_show_an_earlier_revision() {
     let (world, orch) = orchestrator();
-    let made = run(orch.create(object("a", "old"))).unwrap();
+    let created = run(orch.create(object("a", "old"))).unwrap();
     let before = world.revision();
-    run(orch.delete(&made.key, made.version)).unwrap();
+    run(orch.delete(&created.key, created.version)).unwrap();
     run(orch.create(object("b", "new"))).unwrap();
     let listed = run(orch.objects("service", ObjectBy::All, Page::at(before))).unwrap();
     let names: Vec<&str> = listed.items.iter().map(|object| object.name.as_str()).collect();
-    assert_eq!((names, listed.revision, listed.next), (vec!["old"], before, None));
+    assert_eq!(names, vec!["old"]);
+    assert_eq!(listed.revision, before);
+    assert_eq!(listed.next, None);
 }
 
 #[test]
 fn a_batch_is_atomic_and_ordered() {
     let (world, orch) = orchestrator();
-    let made = run(orch.create(object("a", "old"))).unwrap();
+    let created = run(orch.create(object("a", "old"))).unwrap();
     let before = world.revision();
+
     let b = Object { refs: vec![key("service", "a")], ..object("b", "old") };
     let (revision, changed) = run(orch.batch(vec![
-        Change::Update(Object { name: "new".into(), ..made.clone() }),
+        Change::Update(Object { name: "new".into(), ..created.clone() }),
         Change::Create(b),
         Change::CreateTask(task("t", "b", 1, None), None),
         Change::Assign { id: "t".into(), node: NodeId(9) },
@@ -156,15 +173,18 @@ fn a_batch_is_atomic_and_ordered() {
     .unwrap();
     assert_eq!(revision, before + 1);
     let Changed::Object(object) = &changed[0] else { panic!("{changed:?}") };
-    assert_eq!((object.name.as_str(), object.version), ("new", revision));
-    assert_eq!(run(orch.object(&made.key)).unwrap().as_ref(), Some(object));
+    assert_eq!(object.name.as_str(), "new");
+    assert_eq!(object.version, revision);
+    assert_eq!(run(orch.object(&created.key)).unwrap().as_ref(), Some(object));
     let Changed::Task(task) = &changed[3] else { panic!("{changed:?}") };
     assert_eq!(run(orch.task("t")).unwrap().as_ref(), Some(task));
     read_state(&world).unwrap();
+
     let failing =
         vec![Change::DeleteTask("t".into()), Change::Delete(key("service", "a"), object.version)];
     assert!(matches!(run(orch.batch(failing)), Err(Error::Rejected(Rejection::InUse { .. }))));
     assert_eq!(world.revision(), revision);
+
     let b = run(orch.object(&key("service", "b"))).unwrap().unwrap();
     let both =
         vec![Change::Delete(b.key, b.version), Change::Delete(key("service", "a"), object.version)];
@@ -189,10 +209,10 @@ fn limits_are_inclusive() {
         spec: Bytes::from(vec![0; MAX_SPEC_BYTES]),
         ..object(&"/".repeat(256), &"%".repeat(256))
     };
-    let made = run(orch.create(largest.clone())).unwrap();
-    let made = run(orch.update(Object { labels: many('='), ..made })).unwrap();
+    let created = run(orch.create(largest.clone())).unwrap();
+    let created = run(orch.update(Object { labels: many('='), ..created })).unwrap();
     read_state(&world).unwrap();
-    run(orch.delete(&made.key, made.version)).unwrap();
+    run(orch.delete(&created.key, created.version)).unwrap();
     read_state(&world).unwrap();
     let refused =
         |object: Object| assert!(matches!(run(orch.create(object)), Err(Error::Rejected(_))));
@@ -227,7 +247,9 @@ fn nodes_and_managers_change_different_fields_of_a_record() {
     let (_, orch) = orchestrator();
     let id = NodeId(5);
     let made = run(orch.describe_worker(id, "w5".into(), "linux".into())).unwrap();
-    assert_eq!((made.state, made.availability), (WorkerState::Unknown, Availability::Active));
+    assert_eq!(made.state, WorkerState::Unknown);
+    assert_eq!(made.availability, Availability::Active);
+
     let drained = crate::Worker {
         availability: Availability::Drain,
         labels: labels(&[("disk", "ssd")]),
@@ -235,16 +257,20 @@ fn nodes_and_managers_change_different_fields_of_a_record() {
         ..made.clone()
     };
     let drained = run(orch.update_worker(drained)).unwrap();
-    assert_eq!((drained.name.as_str(), drained.availability), ("w5", Availability::Drain));
+    assert_eq!(drained.name.as_str(), "w5");
+    assert_eq!(drained.availability, Availability::Drain);
     assert!(matches!(
         run(orch.update_worker(made)),
         Err(Error::Rejected(Rejection::VersionConflict { .. }))
     ));
+
     let ready = run(orch.set_worker_state(id, WorkerState::Ready)).unwrap();
     assert_eq!(run(orch.set_worker_state(id, WorkerState::Ready)).unwrap(), ready);
     assert_eq!(run(orch.workers(Page::all())).unwrap().items, [ready]);
+
     run(orch.create_task(task("t", "web", 1, Some(5)))).unwrap();
     assert!(matches!(run(orch.delete_worker(id)), Err(Error::Rejected(Rejection::InUse { .. }))));
+
     run(orch.report(id, vec![("t".into(), status(TaskState::Failed))])).unwrap();
     run(orch.delete_worker(id)).unwrap();
     assert_eq!(run(orch.worker(id)).unwrap(), None);

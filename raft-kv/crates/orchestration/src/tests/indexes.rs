@@ -145,8 +145,8 @@ fn a_rollback_keeps_a_later_index_and_its_conflicts_are_found() {
     assert!(run(orch.check_indexes()).unwrap().is_empty());
 
     run(make(&orch, Call::Rollback)).unwrap();
-    let refused = run(make(&orch, Call::Write(2, vec![3])));
-    assert!(matches!(refused, Err(Error::Rejected(Rejection::InUse { .. }))), "{refused:?}");
+    let result = run(make(&orch, Call::Write(2, vec![3])));
+    assert!(matches!(result, Err(Error::Rejected(Rejection::InUse { .. }))), "{result:?}");
     assert_eq!(run(orch.check_indexes()).unwrap()["service"], ["port 3 is used by 0 and 1"]);
 
     run(make(&orch, Call::Delete(1))).unwrap();
@@ -166,8 +166,8 @@ fn an_index_stays_while_there_is_no_space_to_build_it_again() {
     run(make(&orch, Call::Delete(1))).unwrap();
 
     world.ask(Command::Quota { bytes: None });
-    let refused = run(make(&orch, Call::Write(2, vec![0])));
-    assert!(matches!(refused, Err(Error::Rejected(Rejection::InUse { .. }))), "{refused:?}");
+    let result = run(make(&orch, Call::Write(2, vec![0])));
+    assert!(matches!(result, Err(Error::Rejected(Rejection::InUse { .. }))), "{result:?}");
 }
 
 #[test]

@@ -42,18 +42,19 @@ pub fn read_state(world: &TestStore) -> Result<StoredState, String> {
         let name = std::str::from_utf8(key).unwrap().replacen(from, to, 1);
         all.get(name.as_bytes())
     };
-    let mut seen = StoredState::default();
+
+    let mut stored_state = StoredState::default();
     let mut expect = BTreeSet::new();
     for (at, kv) in &all {
         let (text, status) = if at.starts_with(b"_rk/o/") {
             let object = object_of(kv, status(at, "_rk/o/", "_rk/x/")).unwrap();
             expect.extend(object_keys(&object));
-            seen.objects.insert(object.key.clone(), object);
+            stored_state.objects.insert(object.key.clone(), object);
             continue;
         } else if at.starts_with(b"_rk/t/") {
             (at, status(at, "_rk/t/", "_rk/s/"))
         } else if at.starts_with(b"_rk/w/") {
-            seen.nodes.insert(at.clone());
+            stored_state.nodes.insert(at.clone());
             continue;
         } else {
             continue;
@@ -63,8 +64,9 @@ pub fn read_state(world: &TestStore) -> Result<StoredState, String> {
         }
         let task = task_of(kv, status).unwrap();
         expect.extend(task_keys(&task));
-        seen.tasks.insert(task.id.clone(), task);
+        stored_state.tasks.insert(task.id.clone(), task);
     }
+
     let derived = |key: &&Bytes| {
         ["_rk/oi/", "_rk/tn/", "_rk/ts/", "_rk/td/", "_rk/tl/", "_rk/s/"]
             .iter()
@@ -75,9 +77,10 @@ pub fn read_state(world: &TestStore) -> Result<StoredState, String> {
         let what = if stored.contains(key) { "exists but should not" } else { "is missing" };
         return Err(format!("{} {what}", readable(key)));
     }
-    check_objects(&seen, &all)?;
-    check_task_versions(&seen, &all)?;
-    Ok(seen)
+
+    check_objects(&stored_state, &all)?;
+    check_task_versions(&stored_state, &all)?;
+    Ok(stored_state)
 }
 
 fn check_objects(seen: &StoredState, all: &BTreeMap<Bytes, KeyValue>) -> Result<(), String> {

@@ -126,6 +126,7 @@ async fn make(orch: &Orch, call: &Call, before: &StoredState) -> Outcome {
     let version = |id: usize, stale: bool| {
         before.objects.get(&service(id)).map_or(1, |object| object.version) - i64::from(stale)
     };
+
     match call.clone() {
         Call::Create { id, name, label, to } => {
             orch.create(given(id, name, label, to)).await.map(|_| none)
@@ -184,6 +185,7 @@ fn naive(before: &StoredState, call: &Call) -> Result<Vec<Reported>, &'static st
     };
     let task = |id: usize| before.tasks.get(IDS[id]).ok_or("not there");
     let check = |bad: bool, word: &'static str| if bad { Err(word) } else { Ok(()) };
+
     match call {
         Call::Create { id, name, to, .. } => {
             check(has(*id).is_some(), "exists")?;
@@ -252,11 +254,12 @@ fn naive_report(
     if states.iter().any(|state| matches!(state, TaskState::Remove | TaskState::Orphaned)) {
         return Err("invalid");
     }
+
     let mut now = before.clone();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for (id, state) in ids.iter().zip(states) {
         let found = now.tasks.get_mut(IDS[*id]).filter(|task| task.node == Some(NodeId(node)));
-        answers.push(match found {
+        responses.push(match found {
             None => Reported::NotAssigned,
             Some(task) if *state < TaskState::Accepted || *state < task.status.state => {
                 Reported::Outdated
@@ -267,12 +270,12 @@ fn naive_report(
             }
         });
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 fn word(outcome: &Outcome) -> Result<Vec<Reported>, &'static str> {
     let rejection = match outcome {
-        Ok(answers) => return Ok(answers.clone()),
+        Ok(responses) => return Ok(responses.clone()),
         Err(Error::Rejected(rejection)) => rejection,
         Err(_) => return Err("not refused"),
     };
@@ -333,25 +336,30 @@ fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> 
         queries.extend([0, 1, 2].map(|slot| TaskBy::Slot("w/eb".into(), slot)));
         queries.extend(TaskState::ALL.map(TaskBy::Desired));
         queries.extend(LABELS.map(|(name, value)| TaskBy::Label(name.into(), value.into())));
+
         for by in queries {
             let mut expect: Vec<&Task> =
                 seen.tasks.values().filter(|task| fits(task, &by)).collect();
             expect.sort_by_key(|task| if matches!(by, TaskBy::Service(_)) { task.slot } else { 0 });
             let mut found = Vec::new();
             let mut page = Page::first(limit);
+
             loop {
                 let listed = alone(orch.tasks(by.clone(), page)).map_err(fail)?;
                 found.extend(listed.items);
                 let Some(next) = listed.next else { break };
                 page = Page { after: Some(next), limit };
             }
+
             found.sort_by(|one, two| one.id.cmp(&two.id));
             expect.sort_by(|one, two| one.id.cmp(&two.id));
             prop_assert!(found.iter().eq(expect), "{by:?} found {found:?}");
         }
+
         let mut queries = vec![ObjectBy::All];
         queries.extend(LABELS.map(|(name, value)| ObjectBy::Label(name.into(), value.into())));
         queries.extend((0..IDS.len()).map(|id| ObjectBy::Ref(service(id))));
+
         for by in queries {
             let expect = seen.objects.values().filter(|object| match &by {
                 ObjectBy::All => true,
@@ -363,21 +371,25 @@ fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> 
             });
             let mut found = Vec::new();
             let mut page = Page::first(limit);
+
             loop {
                 let listed = alone(orch.objects("service", by.clone(), page)).map_err(fail)?;
                 found.extend(listed.items);
                 let Some(next) = listed.next else { break };
                 page = Page { after: Some(next), limit };
             }
+
             found.sort_by(|one, two| one.key.cmp(&two.key));
             prop_assert!(found.iter().eq(expect), "{by:?} found {found:?}");
         }
     }
+
     for name in NAMES {
         let expect = seen.objects.values().find(|object| object.name == name);
-        let found = alone(orch.object_named("service", name)).map_err(fail)?;
-        prop_assert_eq!(found.as_ref(), expect);
+        let object = alone(orch.object_named("service", name)).map_err(fail)?;
+        prop_assert_eq!(object.as_ref(), expect);
     }
+
     Ok(())
 }
 
@@ -398,10 +410,12 @@ fn point(world: &TestStore, change: PointChange) -> Result<(), Rejection> {
 
 fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
     let (world, orch) = orchestrator();
-    let mut seen = read_state(&world).map_err(fail)?;
+    let mut stored_state = read_state(&world).map_err(fail)?;
     let mut at_point = None;
+
     for round in rounds {
-        let before = seen.clone();
+        let before = stored_state.clone();
+
         match round {
             Round::Alone(call) => {
                 let outcome = alone(make(&orch, call, &before));
@@ -417,11 +431,11 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
             }
             Round::Together(calls, turns) => {
                 let mut last = before.clone();
-                let made = calls.iter().map(|call| {
+                let futures = calls.iter().map(|call| {
                     Box::pin(make(&orch, call, &before))
                         as Pin<Box<dyn Future<Output = Outcome> + '_>>
                 });
-                let outcomes = interleave(made.collect(), turns, || {
+                let outcomes = interleave(futures.collect(), turns, || {
                     let now = read_state(&world).map_err(fail)?;
                     check_changes(&last, &now).map_err(fail)?;
                     last = now;
@@ -462,9 +476,11 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                 }
             }
         }
-        seen = read_state(&world).map_err(fail)?;
+
+        stored_state = read_state(&world).map_err(fail)?;
     }
-    check_listings(&orch, &seen)
+
+    check_listings(&orch, &stored_state)
 }
 
 fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {

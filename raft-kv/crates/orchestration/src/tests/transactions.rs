@@ -89,6 +89,7 @@ fn a_transaction_sees_its_changes_and_commits_them_at_one_revision() {
     let (world, orch) = orchestrator();
     run(orch.add_indexes("service", <Service as crate::Kind>::INDEXES)).unwrap();
     let before = world.revision();
+
     let body = orch.transact(async |tx| {
         let web = tx.save("web", &service("a", &[80])).await?;
         assert_eq!(tx.save("web", &service("b", &[80])).await?, web);
@@ -103,13 +104,14 @@ fn a_transaction_sees_its_changes_and_commits_them_at_one_revision() {
         Ok(id)
     });
     let id = run(body).unwrap();
+
     assert_eq!(world.revision(), before + 1);
     assert_eq!(run(orch.task(&id)).unwrap().unwrap().status.state, TaskState::Assigned);
     let web = run(orch.named::<Service>("web")).unwrap().unwrap();
-    assert_eq!(
-        (web.spec, web.status, web.version),
-        (service("b", &[80]), "new".into(), before + 1)
-    );
+    assert_eq!(web.spec, service("b", &[80]));
+    assert_eq!(web.status, "new");
+    assert_eq!(web.version, before + 1);
+
     run(orch.save("web", &service("b", &[80]))).unwrap();
     assert_eq!(world.revision(), before + 1, "an unchanged object was written");
 }
@@ -165,15 +167,15 @@ fn one_object_gets_a_unique_value() {
 fn indexes_follow_the_spec() {
     let (world, orch) = orchestrator();
     let names = |index: &str, value: &str| -> Vec<String> {
-        let found = run(orch.list::<Service>(ObjectBy::index(index, value))).unwrap();
-        found.into_iter().map(|service| service.name).collect()
+        let services = run(orch.list::<Service>(ObjectBy::index(index, value))).unwrap();
+        services.into_iter().map(|service| service.name).collect()
     };
     run(orch.save("web", &service("a=b/c", &[80, 443]))).unwrap();
     let first = world.revision();
     assert_eq!(names("team", "a=b/c"), ["web"]);
     assert!(names("team", "a").is_empty() && names("port", "8").is_empty());
-    let taken = run(orch.save("proxy", &service("", &[443]))).unwrap_err();
-    assert_eq!(taken.to_string(), "rejected: port 443 is used by service web; remove that first");
+    let error = run(orch.save("proxy", &service("", &[443]))).unwrap_err();
+    assert_eq!(error.to_string(), "rejected: port 443 is used by service web; remove that first");
     run(orch.save("web", &service("", &[80]))).unwrap();
     run(orch.save("proxy", &service("", &[443]))).unwrap();
     assert_eq!(names("port", "443"), ["proxy"]);

@@ -305,7 +305,7 @@ mod tests {
 
     use super::*;
 
-    /// The name becomes that of a user, so it must be unambiguous.
+    /// The name is used as a user name, so it must be unambiguous.
     #[test]
     fn a_certificate_has_a_name_only_with_exactly_one_common_name() {
         let name_of = |names: &[&str]| {

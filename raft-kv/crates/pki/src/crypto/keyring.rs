@@ -308,9 +308,9 @@ mod tests {
     fn debug_output_never_contains_a_key() {
         let ring = Keyring::generate();
         let key = &ring.handed().keys[0];
-        let shown = format!("{ring:?} {key:?} {:?} {:?}", ring.handed(), UnlockKey::generate());
+        let text = format!("{ring:?} {key:?} {:?} {:?}", ring.handed(), UnlockKey::generate());
         assert_eq!(
-            shown,
+            text,
             "Keyring { keys: [DataKey { id: 1, .. }], active: 1 } DataKey { id: 1, .. } \
              SealingKeys { keys: [DataKey { id: 1, .. }], active: 1, unlock: None } UnlockKey(..)"
         );

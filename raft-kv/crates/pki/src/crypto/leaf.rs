@@ -215,12 +215,12 @@ pub fn check_external_leaf(
     let names = cert.subject_alternative_name().map_err(unreadable)?;
     let names = names.map_or(&[][..], |names| names.value.general_names.as_slice());
     let requested = leaf_host_names(&subject.hosts);
-    let found: Option<Vec<String>> = names.iter().map(plain_general_name).collect();
-    match found {
-        Some(found) if !found.iter().any(|name| name == TLS_NAME) => {
+    let names: Option<Vec<String>> = names.iter().map(plain_general_name).collect();
+    match names {
+        Some(names) if !names.iter().any(|name| name == TLS_NAME) => {
             Err(bad(&format!("it lacks the alternative name {TLS_NAME}")))
         }
-        Some(found) if found.iter().all(|name| requested.contains(name)) => Ok(()),
+        Some(names) if names.iter().all(|name| requested.contains(name)) => Ok(()),
         _ => Err(bad("it has an alternative name that was not requested")),
     }
 }
@@ -249,8 +249,8 @@ fn check_usage(cert: &X509Certificate<'_>, role: Role) -> Result<(), Rejection> 
 
     let is_unknown_and_critical = |ext: &X509Extension<'_>| {
         // Basic constraints, key usage, extended key usage, subject alternative names.
-        let known = ["2.5.29.19", "2.5.29.15", "2.5.29.37", "2.5.29.17"];
-        ext.critical && !known.contains(&ext.oid.to_id_string().as_str())
+        let known_oids = ["2.5.29.19", "2.5.29.15", "2.5.29.37", "2.5.29.17"];
+        ext.critical && !known_oids.contains(&ext.oid.to_id_string().as_str())
     };
     if cert.extensions().iter().any(is_unknown_and_critical) {
         return Err(bad("it has a critical extension that was not requested"));
@@ -335,16 +335,16 @@ fn alternative_names(hosts: &[String]) -> Vec<SanType> {
 pub fn has_alternative_name(cert_der: &[u8], name: &str) -> bool {
     let Ok((_, cert)) = X509Certificate::from_der(cert_der) else { return false };
     let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
-    let mut found = names.value.general_names.iter().filter_map(plain_general_name);
-    found.any(|found| found.eq_ignore_ascii_case(name))
+    let mut names = names.value.general_names.iter().filter_map(plain_general_name);
+    names.any(|names| names.eq_ignore_ascii_case(name))
 }
 
 /// Whether a certificate has an IP address among its subject alternative names.
 pub fn has_ip_address(cert_der: &[u8]) -> bool {
     let Ok((_, cert)) = X509Certificate::from_der(cert_der) else { return false };
     let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
-    let mut found = names.value.general_names.iter().filter_map(plain_general_name);
-    found.any(|found| found.parse::<std::net::IpAddr>().is_ok())
+    let mut names = names.value.general_names.iter().filter_map(plain_general_name);
+    names.any(|names| names.parse::<std::net::IpAddr>().is_ok())
 }
 
 #[cfg(test)]

@@ -181,11 +181,13 @@ mod tests {
             list(&["a:1b:2"]),
             list(&["a:1"]),
         ];
+
         let claims = [TokenClaim::Node, TokenClaim::Member]
             .into_iter()
             .chain(lists.iter().map(|endpoints| TokenClaim::Endpoints(endpoints)));
         let claims: Vec<TokenClaim> = claims.collect();
         let sessions = [TlsSessionId([7; 32]), TlsSessionId([8; 32])];
+
         for (number, claim) in claims.iter().enumerate() {
             let proof = secret.prove(*claim, &sessions[0]);
             for (checked, of) in claims.iter().enumerate() {
@@ -195,6 +197,7 @@ mod tests {
                     "{number} {checked}"
                 );
             }
+
             assert!(!secret.verify(*claim, &sessions[1], &proof));
             assert!(!other.verify(*claim, &sessions[0], &proof));
             assert!(!secret.verify(*claim, &sessions[0], &proof[..31]));

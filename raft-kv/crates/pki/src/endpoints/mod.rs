@@ -44,9 +44,13 @@ pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
         _ => unreachable(format!("the name can't be resolved ({error})")),
     })?;
 
-    let mut found: Vec<SocketAddr> = found.collect();
-    found.sort_by_key(SocketAddr::is_ipv6);
-    if found.is_empty() { Err(unreachable("the name has no address".into())) } else { Ok(found) }
+    let mut resolved: Vec<SocketAddr> = found.collect();
+    resolved.sort_by_key(SocketAddr::is_ipv6);
+    if resolved.is_empty() {
+        Err(unreachable("the name has no address".into()))
+    } else {
+        Ok(resolved)
+    }
 }
 
 /// Returns the endpoints, followed by the IP addresses to which their names currently resolve.

@@ -45,7 +45,8 @@ pub(super) fn check(
         let Some(next) = end_of_record(bytes, start, end)? else {
             return Ok(Some(Problem::damage(path, start, "the value that begins here is damaged")));
         };
-        (start, found) = (next, found + 1);
+        start = next;
+        found += 1;
     }
     let miscounted = || format!("it has {found} values, but was written with {records}");
     Ok((found != records).then(|| Problem::damage(path, end, miscounted())))

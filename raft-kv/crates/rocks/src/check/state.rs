@@ -69,9 +69,9 @@ pub fn check_state(
         return Ok((problems, None));
     }
 
-    let found = inspect_checkpoint(&db_dir, read).and_then(|found| found);
-    match found {
-        Ok(found) => Ok((problems, found)),
+    let result = inspect_checkpoint(&db_dir, read).and_then(|found| found);
+    match result {
+        Ok(result) => Ok((problems, result)),
         Err(failed) => {
             problems.push(problem_from(&failed));
             Ok((problems, None))
@@ -193,10 +193,10 @@ fn check_presence(
             continue;
         };
 
-        let found = fs::metadata(&path)?.len();
-        if found != length {
-            let description = format!("it has {found} bytes, but was written with {length}");
-            problems.push(Problem::damage(&path, found.min(length), description));
+        let len = fs::metadata(&path)?.len();
+        if len != length {
+            let description = format!("it has {len} bytes, but was written with {length}");
+            problems.push(Problem::damage(&path, len.min(length), description));
         } else {
             files.push(path);
         }

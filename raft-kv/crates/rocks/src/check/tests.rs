@@ -46,10 +46,10 @@ fn db_dir(dir: &TempDir) -> PathBuf {
 
 fn files(dir: &Path, with: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let mut found: Vec<_> = paths.filter(|path| path.to_string_lossy().contains(with)).collect();
-    found.sort();
-    assert!(!found.is_empty(), "no {with} in {}", dir.display());
-    found
+    let mut tables: Vec<_> = paths.filter(|path| path.to_string_lossy().contains(with)).collect();
+    tables.sort();
+    assert!(!tables.is_empty(), "no {with} in {}", dir.display());
+    tables
 }
 
 fn data_files(dir: &TempDir) -> Vec<PathBuf> {
@@ -58,12 +58,12 @@ fn data_files(dir: &TempDir) -> Vec<PathBuf> {
 
 /// Changes the byte at `at` of `path` while `run` runs.
 fn flipped<R>(path: &Path, at: usize, bit: u8, run: impl FnOnce() -> R) -> R {
-    let whole = fs::read(path).unwrap();
-    let mut bytes = whole.clone();
+    let original = fs::read(path).unwrap();
+    let mut bytes = original.clone();
     bytes[at] ^= 1 << bit;
     fs::write(path, bytes).unwrap();
     let result = run();
-    fs::write(path, whole).unwrap();
+    fs::write(path, original).unwrap();
     result
 }
 
@@ -95,10 +95,10 @@ fn damage_to_every_byte_of_a_table_is_found() {
         let len = fs::metadata(&table).unwrap().len() as usize;
         assert!(len > 500, "several blocks or values");
         for at in 0..len {
-            let found = flipped(&table, at, (at % 8) as u8, || {
+            let problems = flipped(&table, at, (at % 8) as u8, || {
                 check_files(std::slice::from_ref(&table), &mut all).unwrap()
             });
-            let [problem] = &found[..] else { panic!("byte {at} of {len}: {found:?}") };
+            let [problem] = &problems[..] else { panic!("byte {at} of {len}: {problems:?}") };
             assert_eq!(problem.file, table.display().to_string());
             assert!(problem.offset.unwrap() <= at as u64, "byte {at}: {problem}");
         }
@@ -114,12 +114,12 @@ fn a_damaged_block_is_reported_with_its_offset() {
     let table = table.unwrap();
     let len = fs::metadata(&table).unwrap().len() as usize;
     for at in [0, len / 3, len / 2, len - 60, len - 1] {
-        let found =
+        let problems =
             flipped(&table, at, 3, || check_files(std::slice::from_ref(&table), &mut all).unwrap());
-        let offset = found[0].offset.unwrap() as usize;
+        let offset = problems[0].offset.unwrap() as usize;
         // Before compression, a block of data has 4 KiB, and a block of an index or filter has 16
         // KiB.
-        assert!(offset <= at && at - offset < 20 * 1024, "byte {at}: {}", found[0]);
+        assert!(offset <= at && at - offset < 20 * 1024, "byte {at}: {}", problems[0]);
     }
 }
 
@@ -140,17 +140,17 @@ fn damage_to_every_byte_of_the_manifest_is_found() {
     let dir = state(10);
     let manifest = &files(&db_dir(&dir), "MANIFEST")[0];
     for at in 0..fs::metadata(manifest).unwrap().len() as usize {
-        let found = flipped(manifest, at, (at % 8) as u8, || {
+        let problems = flipped(manifest, at, (at % 8) as u8, || {
             super::state::check_manifest(&db_dir(&dir), &mut all).unwrap()
         });
-        let problem = found.unwrap_or_else(|| panic!("byte {at}"));
+        let problem = problems.unwrap_or_else(|| panic!("byte {at}"));
         assert!(
             problem.offset.unwrap() <= at as u64 && problem.file.contains("MANIFEST"),
             "{problem}"
         );
     }
-    let found = flipped(manifest, 100, 0, || problems(dir.path()));
-    assert!(found.iter().any(|problem| problem.severity == Severity::Damage));
+    let problems = flipped(manifest, 100, 0, || problems(dir.path()));
+    assert!(problems.iter().any(|problem| problem.severity == Severity::Damage));
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn damage_to_every_byte_of_current_is_found() {
     let dir = state(1);
     let current = db_dir(&dir).join("CURRENT");
     for at in 0..fs::metadata(&current).unwrap().len() as usize {
-        let found = flipped(&current, at, (at % 7) as u8, || problems(dir.path()));
-        assert!(found[0].file.ends_with("CURRENT"), "byte {at}: {found:?}");
+        let problems = flipped(&current, at, (at % 7) as u8, || problems(dir.path()));
+        assert!(problems[0].file.ends_with("CURRENT"), "byte {at}: {problems:?}");
     }
 }
 
@@ -167,23 +167,29 @@ fn damage_to_every_byte_of_current_is_found() {
 fn missing_truncated_and_left_over_files_are_reported() {
     let dir = state(10);
     let table = files(&db_dir(&dir), ".sst")[0].clone();
-    let whole = fs::read(&table).unwrap();
+    let original = fs::read(&table).unwrap();
+
     let check = |severity: Severity, part: &str| {
-        let found = problems(dir.path());
-        let named = found
+        let problems = problems(dir.path());
+        let named = problems
             .iter()
             .find(|problem| problem.severity == severity && problem.description.contains(part));
-        assert!(named.is_some(), "{part}: {found:?}");
+        assert!(named.is_some(), "{part}: {problems:?}");
     };
-    fs::write(&table, &whole[..whole.len() - 1]).unwrap();
+
+    fs::write(&table, &original[..original.len() - 1]).unwrap();
     check(Severity::Damage, "footer");
+
     fs::remove_file(&table).unwrap();
     check(Severity::Damage, "No such file");
-    fs::write(&table, &whole).unwrap();
+
+    fs::write(&table, &original).unwrap();
     assert!(problems(dir.path()).iter().all(|problem| problem.severity == Severity::Note));
+
     fs::write(table.with_file_name("999999.sst"), b"").unwrap();
     fs::create_dir(dir.path().join("db-00000000")).unwrap();
     check(Severity::Note, "next start removes it");
+
     fs::remove_dir_all(db_dir(&dir)).unwrap();
     fs::remove_dir_all(dir.path().join("db-00000000")).unwrap();
     check(Severity::Damage, "holds no state");

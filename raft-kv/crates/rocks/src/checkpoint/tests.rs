@@ -140,11 +140,13 @@ fn check_cut(step: impl FnOnce(&Path, &Path), expect: (Option<String>, Option<St
 #[test]
 fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
     check_cut(|_, _| (), expect("old", "1"));
+
     // Opened once, not moved yet.
     check_cut(
         |_, received| drop(DatabaseSetup::new(small()).open(received, false).unwrap()),
         expect("old", "1"),
     );
+
     // Moved. The old state is still there, complete or partly removed.
     let moved = |ours: &Path, received: &Path| drop(install(received, ours, 2).unwrap());
     check_cut(moved, expect("new", "9"));
@@ -155,6 +157,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
         },
         expect("new", "9"),
     );
+
     // Moved, and opened once before the crash.
     check_cut(
         |ours, received| {

@@ -64,8 +64,8 @@ fn write_to_both(state: &StateDb, model: &mut Model, writes: Writes) {
 fn check_reads(view: &dyn StateView, model: &Model, from: &[u8], to: Option<&[u8]>) {
     for table in TABLES {
         for key in (0..KEYS).map(|key| Bytes::from(vec![key])) {
-            let found = view.get(table, &key).unwrap();
-            assert_eq!(found.as_ref(), model.get(&(table, key)), "{table:?}");
+            let value = view.get(table, &key).unwrap();
+            assert_eq!(value.as_ref(), model.get(&(table, key)), "{table:?}");
         }
 
         let is_within = |key: &[u8]| key >= from && to.is_none_or(|to| key < to);
@@ -81,7 +81,8 @@ fn check_reads(view: &dyn StateView, model: &Model, from: &[u8], to: Option<&[u8
             visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             ControlFlow::Continue(())
         });
-        assert_eq!((result, visited), (Ok(()), expected), "{table:?}");
+        assert_eq!(result, Ok(()), "{table:?}");
+        assert_eq!(visited, expected, "{table:?}");
     }
 }
 

@@ -162,9 +162,11 @@ fn crash(flushed: u32, batches: u32) -> u32 {
         .status()
         .unwrap();
     assert!(!status.success(), "it was to crash");
+
     let state = open(dir.path());
     let applied = get(&state, Table::Meta, "applied").map_or(0, |text| text.parse().unwrap());
     let expect: Vec<String> = (1..=applied).map(|number| format!("{number:06}")).collect();
+
     for table in [Table::Live, Table::Past, Table::Log] {
         assert_eq!(
             state.view(|read| keys(read, table, "", None)),
@@ -226,20 +228,26 @@ fn a_brief_read_is_given_up_if_it_takes_long() {
     let scan = |read: &dyn StateView| {
         read.visit(Table::Live, b"", None, &mut |_, _| ControlFlow::Continue(()))
     };
+
     write(&state, vec![put(Table::Live, "z", "1")]);
     assert_eq!(state.view_briefly(scan), Some(Ok(())));
+
     state.flush().unwrap();
     drop(state);
     let state = open(dir.path());
+
     assert_eq!(state.view_briefly(scan), None, "it is on disk");
     assert_eq!(state.view(scan), Ok(()));
     assert_eq!(state.view_briefly(scan), Some(Ok(())), "it is in the cache");
+
     for number in 0..2 * MAX_BRIEFLY_SKIPPED {
         let key = format!("{number:06}");
         write(&state, vec![put(Table::Live, &key, "1"), remove(Table::Live, &key)]);
     }
+
     assert_eq!(state.view_briefly(scan), None, "it skips removed records");
-    assert_eq!((state.view(scan), state.failure()), (Ok(()), None));
+    assert_eq!(state.view(scan), Ok(()));
+    assert_eq!(state.failure(), None);
 }
 
 /// Fills a store, damages its directory, and checks the error from opening or reading it.
@@ -251,8 +259,10 @@ fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
             vec![put(Table::Live, &format!("{number:06}"), &number.to_string().repeat(100))],
         );
     }
+
     drop(state);
     damage(&generation_dir(dir.path(), 1));
+
     let read = StateDb::open(dir.path(), small()).and_then(|state| {
         let first =
             state.view(|read| read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>());
@@ -267,6 +277,7 @@ fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
         }
         first
     });
+
     let failure = read.expect_err("damage must be noticed");
     assert!(failure.to_string().contains(expect), "{failure}");
     assert!(failure.file.contains("db-00000001"), "{failure}");
@@ -405,7 +416,8 @@ fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
                 visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 ControlFlow::Continue(())
             });
-            assert_eq!((result, visited), (Ok(()), expected), "{table:?}");
+            assert_eq!(result, Ok(()), "{table:?}");
+            assert_eq!(visited, expected, "{table:?}");
         });
     }
 }
@@ -490,14 +502,18 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
         let filler: String = (0..500).map(|at| format!("{:016x}", word(at))).collect();
         write(&state, vec![put(Table::Live, &format!("{key}"), &filler)]);
     }
+
     // What was just rewritten is not compacted again on its own.
     state.rewrite(Table::Live).unwrap();
+
     let large = |path: &PathBuf| fs::metadata(path).unwrap().len() > 100_000;
     let rotten = tables(&state).into_iter().find(large).expect("the values lie in some table");
+
     // New data may be in the cache, from which compaction would copy it undamaged.
     drop(state);
     flip(&rotten, 20_000);
     let state = open(dir.path());
+
     let failure = state.rewrite(Table::Live).expect_err("the block can't be read");
     assert_eq!(state.failure(), Some(failure.clone()));
     assert_eq!(
@@ -506,22 +522,26 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
         "nothing is served"
     );
     assert_eq!(state.write(StateBatch { writes: vec![put(Table::Live, "a", "1")] }), Err(failure));
-    let found = check_files(&tables(&state), &mut |_| true).unwrap();
+
+    let problems = check_files(&tables(&state), &mut |_| true).unwrap();
     let name = rotten.file_name().unwrap().to_str().unwrap();
-    assert!(format!("{found:?}").contains(name), "{name}: {found:?}");
+    assert!(format!("{problems:?}").contains(name), "{name}: {problems:?}");
 }
 
 #[test]
 fn a_rewritten_table_contains_nothing_that_was_overwritten() {
     let (_dir, state) = new_state();
-    let found = |text: &str| {
+
+    let contains_text = |text: &str| {
         let in_file =
             |path| fs::read(path).unwrap().windows(text.len()).any(|part| part == text.as_bytes());
         tables(&state).into_iter().any(in_file)
     };
+
     write(&state, vec![put(Table::Trust, "key", "sealed with the old key")]);
     state.flush().unwrap();
-    assert!(found("sealed with the old key"));
+    assert!(contains_text("sealed with the old key"));
+
     let (reading, began) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         // This reader may still need the old value when the rewrite begins.
@@ -535,7 +555,8 @@ fn a_rewritten_table_contains_nothing_that_was_overwritten() {
         write(&state, vec![put(Table::Trust, "key", "sealed with the new key")]);
         state.rewrite(Table::Trust).unwrap();
     });
-    assert!(found("sealed with the new key") && !found("sealed with the old key"));
+
+    assert!(contains_text("sealed with the new key") && !contains_text("sealed with the old key"));
 }
 
 #[test]

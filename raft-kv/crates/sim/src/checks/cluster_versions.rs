@@ -112,7 +112,8 @@ mod tests {
             expect,
             "{version} {counted:?}"
         );
-        assert_eq!((check_state.raised, check_state.rejected), (u64::from(done), u64::from(!done)));
+        assert_eq!(check_state.raised, u64::from(done));
+        assert_eq!(check_state.rejected, u64::from(!done));
     }
 
     #[test]

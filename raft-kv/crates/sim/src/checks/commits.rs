@@ -82,14 +82,14 @@ impl CommitCheck {
         };
 
         let index = FIRST + position as Index;
-        let known = self.ledger[position];
-        let found = term_at(index);
-        if index > last || found.is_some_and(|found| found != known.term) {
+        let ledger_entry = self.ledger[position];
+        let stored_term = term_at(index);
+        if index > last || stored_term.is_some_and(|stored_term| stored_term != ledger_entry.term) {
             return violation(
                 "leader completeness",
                 format!(
-                    "the leader of term {term} lacks entry {index} of term {}: it has {found:?}",
-                    known.term
+                    "the leader of term {term} lacks entry {index} of term {}: it has {stored_term:?}",
+                    ledger_entry.term
                 ),
             );
         }

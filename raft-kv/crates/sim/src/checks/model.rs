@@ -167,7 +167,7 @@ impl KeyValueModel {
         revision: Revision,
     ) -> Option<(Vec<Event>, CommandResponse)> {
         let mut events = Vec::new();
-        let answer = match command {
+        let response = match command {
             Command::Put(request) => CommandResponse::Put(self.put(request, revision, &mut events)),
             Command::Delete(request) => {
                 CommandResponse::Delete(self.delete(request, revision, &mut events))
@@ -185,7 +185,7 @@ impl KeyValueModel {
             _ => return None,
         };
 
-        Some((events, answer))
+        Some((events, response))
     }
 }
 
@@ -310,13 +310,15 @@ mod tests {
             model.command(&Command::Put(put("k", value)), revision).unwrap();
         }
         let kv = model.get(b"k").unwrap();
-        assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (2, 3, 2));
+        assert_eq!(kv.create_revision, 2);
+        assert_eq!(kv.mod_revision, 3);
+        assert_eq!(kv.version, 2);
         let request = RangeRequest::new(KeyRange::all());
         assert_eq!(model.range(&request).count, 1);
         let delete = DeleteRequest { range: KeyRange::all(), prev_kv: true };
-        let (events, answer) = model.command(&Command::Delete(delete), 4).unwrap();
+        let (events, response) = model.command(&Command::Delete(delete), 4).unwrap();
         assert_eq!(events.len(), 1);
-        assert!(matches!(answer, CommandResponse::Delete(DeleteResponse { deleted: 1, .. })));
+        assert!(matches!(response, CommandResponse::Delete(DeleteResponse { deleted: 1, .. })));
     }
 
     #[test]
@@ -326,7 +328,9 @@ mod tests {
         for request in [put("a", "1"), put("b", "1"), on_lease("c", "1"), put("d", "1")] {
             model.command(&Command::Put(request), 2).unwrap();
         }
+
         let then = model.clone();
+
         model.command(&Command::Delete(DeleteRequest::key("b")), 3).unwrap();
         let reserved = ["_rk/o/web", "_rk/s/1", "_rk/f"].map(|key| put(key, "1"));
         let others =
@@ -334,6 +338,7 @@ mod tests {
         for request in reserved.into_iter().chain(others) {
             model.command(&Command::Put(request), 4).unwrap();
         }
+
         let check = |range: KeyRange, expect: &[&str], expect_kept: KeptCounts| {
             let mut after = model.clone();
             let (events, kept) = after.roll_back(&then, &range, 5);
@@ -345,6 +350,7 @@ mod tests {
             assert_eq!(kept, expect_kept);
             assert_eq!(difference(&then, &after, &range).0, Vec::new(), "no differences remain");
         };
+
         let kept = KeptCounts { leased: 2, observed: 1, control: 1 };
         check(KeyRange::all(), &["Delete _rk/o/web", "Put a", "Put b", "Delete e"], kept);
         check(KeyRange::prefix("b"), &["Put b"], KeptCounts::default());
@@ -366,6 +372,7 @@ mod tests {
     #[test]
     fn compares_use_the_state_before_the_transaction() {
         let mut model = KeyValueModel::default();
+
         let absent = Compare {
             range: KeyRange::key("k"),
             op: CompareOp::Equal,
@@ -377,16 +384,19 @@ mod tests {
             success: vec![TxnOp::Put(put("k", "v")), TxnOp::Txn(inner)],
             failure: Vec::new(),
         };
+
         assert_eq!(values(&Command::Txn(request.clone())), [Bytes::from("v")]);
-        let (events, answer) = model.command(&Command::Txn(request.clone()), 2).unwrap();
-        let CommandResponse::Txn(response) = answer else { panic!() };
+        let (events, reply) = model.command(&Command::Txn(request.clone()), 2).unwrap();
+        let CommandResponse::Txn(response) = reply else { panic!() };
         assert!(events.len() == 1 && response.succeeded);
+
         let TxnOpResponse::Txn(inner) = &response.responses[1] else { panic!() };
         assert!(inner.succeeded, "the inner comparison uses the state before the outer put");
-        let (events, answer) = model.command(&Command::Txn(request), 3).unwrap();
+
+        let (events, reply) = model.command(&Command::Txn(request), 3).unwrap();
         assert!(
             events.is_empty()
-                && matches!(answer, CommandResponse::Txn(TxnResponse { succeeded: false, .. }))
+                && matches!(reply, CommandResponse::Txn(TxnResponse { succeeded: false, .. }))
         );
     }
 }

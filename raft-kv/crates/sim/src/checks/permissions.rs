@@ -189,14 +189,14 @@ impl PermissionCheck {
 
     fn may_txn(&self, name: &str, request: &Txn) -> bool {
         let reads = |range: &KeyRange| self.model.covers(name, PermissionKind::Read, range);
-        let may = |op: &TxnOp| match op {
+        let is_allowed = |op: &TxnOp| match op {
             TxnOp::Range(request) => reads(&request.range),
             TxnOp::Put(request) => self.may_put(name, request),
             TxnOp::Delete(request) => self.may_delete(name, request),
             TxnOp::Txn(nested) => self.may_txn(name, nested),
         };
         request.compares.iter().all(|compare| reads(&compare.range))
-            && request.success.iter().chain(&request.failure).all(may)
+            && request.success.iter().chain(&request.failure).all(is_allowed)
     }
 
     /// Whether the user may delete all keys that are attached to the lease.
@@ -330,15 +330,19 @@ mod tests {
                      denied: Option<AuthRejection>,
                      expect: bool| {
             let mut rights = rights(PermissionKind::Write, &[KeyRange::key("a")]);
+
             let command = Command::Put(PutRequest::new(key, ""));
             let caller = Caller::User { name: "u".into(), revision };
             let request = RequestId { member: raft_kv_types::NodeId(1), boot: 1, seq: 1 };
             let origin = raft_kv_store::Origin { caller, ..Default::default() };
+
             rights.committed(&Proposal { request, origin, command });
             let result = denied.map_or(Ok(CommandResponse::Done), |why| Err(Rejection::Auth(why)));
+
             let actual = rights.applied(&[ProposalResult { request, revision: 1, result }], &[]);
             assert_eq!(actual.is_ok(), expect, "{revision} {key}");
         };
+
         check(6, "a", None, true);
         check(6, "b", None, false);
         check(6, "b", Some(AuthRejection::Denied), true);

@@ -380,12 +380,12 @@ impl PointCheck {
             self.points.entry(point.name.clone()).or_insert(point);
 
             let ours = PointOrigin::Schedule { name };
-            let mut made: Vec<_> =
+            let mut points: Vec<_> =
                 self.points.values().filter(|point| point.origin == ours).collect();
-            made.sort_by_key(|point| (point.revision, point.created, &point.name));
-            let too_many = made.len().saturating_sub(keep as usize);
+            points.sort_by_key(|point| (point.revision, point.created, &point.name));
+            let too_many = points.len().saturating_sub(keep as usize);
             let old: Vec<String> =
-                made[..too_many].iter().map(|point| point.name.clone()).collect();
+                points[..too_many].iter().map(|point| point.name.clone()).collect();
             old.iter().for_each(|name| drop(self.points.remove(name)));
         }
     }
@@ -516,7 +516,7 @@ mod tests {
         undo: Option<&str>,
     ) -> Result<CommandResponse, Rejection> {
         let undo = undo.map(str::to_owned);
-        let done = RollbackResult {
+        let result = RollbackResult {
             to,
             revision,
             compared: events,
@@ -524,7 +524,7 @@ mod tests {
             kept: Default::default(),
             undo,
         };
-        Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done)))
+        Ok(CommandResponse::Point(PointChangeResponse::RolledBack(result)))
     }
 
     /// Applies each change in an entry of its own, from index 10 on, with the revision after it.
@@ -568,9 +568,11 @@ mod tests {
             ),
         ])
         .unwrap();
+
         assert_eq!(points.rolled.len(), 3);
         assert!(points.made(9).is_some_and(|rolled| !rolled.is_undo()) && points.made(8).is_none());
         assert!(points.made(10).is_some_and(RollbackRecord::is_undo));
+
         let names =
             |index| points.at(index).points.into_iter().map(|point| point.name).collect::<Vec<_>>();
         assert_eq!(names(9), Vec::<String>::new());
@@ -610,6 +612,7 @@ mod tests {
     #[test]
     fn lists_match_their_index_and_are_recent() {
         let points = apply_changes(&[(create("a"), 5, created("a", 5))]).unwrap();
+
         let ms = Duration::from_millis;
         let made = Operation {
             invoked: ms(0),
@@ -623,6 +626,7 @@ mod tests {
             input: OperationInput::Points,
             outcome: OperationOutcome::Listed { revision: 5, index, list },
         };
+
         points.check_lists(&[made.clone(), listed(10, points.at(10))]).unwrap();
         assert!(
             points.check_lists(&[made.clone(), listed(10, PointList::default())]).is_err(),

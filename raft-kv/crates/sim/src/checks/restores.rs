@@ -17,8 +17,8 @@ pub const CHECK: &str = "a restored cluster equals the original";
 
 /// All keys of a state.
 pub fn keys(store: &MemoryStore) -> Vec<KeyValue> {
-    let found = store.view(|view| read::range(view, &RangeRequest::new(KeyRange::all())));
-    found
+    let result = store.view(|view| read::range(view, &RangeRequest::new(KeyRange::all())));
+    result
         .expect("the in-memory store does not fail")
         .expect("the current revision is readable")
         .1

@@ -104,8 +104,8 @@ fn txn_wrote(response: &TxnResponse) -> bool {
 
 /// Returns whether a request created a revision, or `None` if its response does not say.
 fn wrote(operation: &Operation) -> Option<bool> {
-    let OperationOutcome::Done(_, answer) = &operation.outcome else { return Some(false) };
-    match answer {
+    let OperationOutcome::Done(_, reply) = &operation.outcome else { return Some(false) };
+    match reply {
         CommandResponse::Put(_) => Some(true),
         CommandResponse::Delete(response) => Some(response.deleted > 0),
         CommandResponse::Txn(response) => Some(txn_wrote(response)),
@@ -312,12 +312,13 @@ fn roll_back(
     }
 
     let done = &rolled.done;
-    let made = events.len() as u64;
+    let event_count = events.len() as u64;
     // A kept key is counted when the rollback reaches it, and may change afterwards.
     let kept = if rolled.has_concurrent_writes { done.kept } else { kept };
-    if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
+    if (done.events, done.kept) != (event_count, kept) || done.compared < event_count + kept.total()
+    {
         return fail(format!(
-            "{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"
+            "{rolled:?} reports wrong counts, it made {event_count} events and kept {kept:?}"
         ));
     }
     Ok(())
@@ -418,7 +419,7 @@ fn write(operation: &Operation, model: &mut KeyValueModel, change: &RevisionEven
         return fail(format!("{operation:?} is not a change, but made {change:?}"));
     };
 
-    let Some((events, answer)) = model.command(command, change.revision) else {
+    let Some((events, response)) = model.command(command, change.revision) else {
         return fail(format!("{operation:?} does not change keys, but made {change:?}"));
     };
     if events != change.events {
@@ -426,8 +427,8 @@ fn write(operation: &Operation, model: &mut KeyValueModel, change: &RevisionEven
     }
 
     match &operation.outcome {
-        OperationOutcome::Done(_, actual) if *actual != answer => fail(format!(
-            "{operation:?}: expected the response {answer:?} at revision {}",
+        OperationOutcome::Done(_, actual) if *actual != response => fail(format!(
+            "{operation:?}: expected the response {response:?} at revision {}",
             change.revision
         )),
         _ => Ok(()),
@@ -591,17 +592,20 @@ mod tests {
     fn rolled_back(done: RollbackResult, lost: bool) -> CheckResult {
         let mut changes = made(&["a", "b"]);
         let (mut model, mut states) = (KeyValueModel::default(), vec![KeyValueModel::default()]);
+
         for change in changes.iter() {
             let kv = &change.events[0].kv;
             let put = PutRequest::new(kv.key.clone(), kv.value.clone());
             model.command(&Command::Put(put), change.revision).unwrap();
             states.push(model.clone());
         }
+
         let (mut events, _) = model.roll_back(&states[1], &KeyRange::all(), 4);
         if lost {
             events[0].kv.value = "b".into();
         }
         changes.made(&RevisionEvents { revision: 4, events }, MS(20)).unwrap();
+
         let change = PointChange::Rollback {
             point: "p".into(),
             prefix: None,
@@ -609,10 +613,11 @@ mod tests {
             now: 1,
             secrets: Default::default(),
         };
-        let answer = CommandResponse::Point(PointChangeResponse::RolledBack(done.clone()));
+        let response = CommandResponse::Point(PointChangeResponse::RolledBack(done.clone()));
         let input = OperationInput::Command(Command::Point(change.clone()));
-        let outcome = OperationOutcome::Done(4, answer);
+        let outcome = OperationOutcome::Done(4, response);
         let operation = Operation { invoked: MS(9), returned: Some(MS(30)), input, outcome };
+
         let (a, b) = (
             put("a", (0, Some(5)), super::tests::done(2)),
             put("b", (6, Some(8)), super::tests::done(3)),
@@ -624,6 +629,7 @@ mod tests {
             prefix: Bytes::new(),
             has_concurrent_writes: false,
         };
+
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
         super::check(&[a, b, operation], &changes, &points, &UndoCheck::default())
@@ -632,16 +638,19 @@ mod tests {
     #[test]
     fn rollback_must_restore_old_values() {
         let (kept, undo) = (KeptCounts::default(), Some("u".into()));
-        let done = RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo };
-        rolled_back(done.clone(), false).unwrap();
-        assert!(rolled_back(done.clone(), true).is_err(), "another value was restored");
-        let miscounted = RollbackResult { compared: 2, events: 2, ..done.clone() };
+        let result = RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo };
+        rolled_back(result.clone(), false).unwrap();
+        assert!(rolled_back(result.clone(), true).is_err(), "another value was restored");
+        let miscounted = RollbackResult { compared: 2, events: 2, ..result.clone() };
         assert!(rolled_back(miscounted, false).is_err(), "another number of events was reported");
-        let kept =
-            RollbackResult { compared: 2, kept: KeptCounts { leased: 1, ..kept }, ..done.clone() };
+        let kept = RollbackResult {
+            compared: 2,
+            kept: KeptCounts { leased: 1, ..kept },
+            ..result.clone()
+        };
         assert!(rolled_back(kept, false).is_err(), "another number of kept keys was reported");
         assert!(
-            rolled_back(RollbackResult { to: 3, ..done }, false).is_err(),
+            rolled_back(RollbackResult { to: 3, ..result }, false).is_err(),
             "another revision was restored"
         );
     }
@@ -651,6 +660,7 @@ mod tests {
         let changes = made(&["a", "b"]);
         let a = put("a", (0, Some(5)), done(2));
         let b = |outcome| put("b", (6, Some(8)), outcome);
+
         let wrong_answer = {
             let mut read = read(&changes, (10, 12), 3);
             if let OperationOutcome::Read(_, response) = &mut read.outcome {
@@ -660,6 +670,7 @@ mod tests {
         };
         let deleted = DeleteRequest::key("k");
         let delete = Operation::new(OperationInput::Command(Command::Delete(deleted)), MS(20));
+
         for (why, bad) in [
             ("a stale read", vec![a.clone(), b(done(3)), read(&changes, (10, 12), 2)]),
             ("a wrong answer", vec![a.clone(), b(done(3)), wrong_answer]),
@@ -676,6 +687,7 @@ mod tests {
         ] {
             assert!(check(&bad, &changes).is_err(), "{why}");
         }
+
         let twice = made(&["a", "a"]);
         assert!(
             check(&[put("a", (0, None), OperationOutcome::Unknown)], &twice).is_err(),

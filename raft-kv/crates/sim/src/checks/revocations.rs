@@ -28,17 +28,18 @@ impl RevocationCheck {
 
     /// Records the outcomes of entries that a member has applied.
     pub fn applied(&mut self, outcomes: &[ProposalResult]) {
-        let done = outcomes.iter().filter(|outcome| outcome.result.is_ok());
-        self.revoked.extend(done.filter_map(|outcome| self.requests.remove(&outcome.request)));
+        let accepted = outcomes.iter().filter(|outcome| outcome.result.is_ok());
+        self.revoked.extend(accepted.filter_map(|outcome| self.requests.remove(&outcome.request)));
     }
 
     /// Checks a state that includes the entries up to `at`.
     pub fn check(&self, at: Index, standing: impl Fn(NodeId) -> NodeStanding) -> CheckResult {
         for (id, index) in self.revoked.iter().filter(|(_, index)| **index <= at) {
-            let found = standing(*id);
-            if found != NodeStanding::Removed {
-                let detail =
-                    format!("{id} was revoked in entry {index}, and is {found:?} after entry {at}");
+            let node_standing = standing(*id);
+            if node_standing != NodeStanding::Removed {
+                let detail = format!(
+                    "{id} was revoked in entry {index}, and is {node_standing:?} after entry {at}"
+                );
                 return violation("nothing revoked returns", detail);
             }
         }

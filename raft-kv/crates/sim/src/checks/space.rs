@@ -150,8 +150,8 @@ impl SpaceCheck {
                 let command = &pending.command;
                 match &outcome.result {
                     Ok(_) if is_excused => {}
-                    Ok(answer) => {
-                        self.done(command, answer, before, made)?;
+                    Ok(response) => {
+                        self.done(command, response, before, made)?;
                         self.apply(command, before);
                     }
                     Err(rejection) => self.rejected(command, rejection)?,
@@ -198,13 +198,13 @@ impl SpaceCheck {
     fn done(
         &mut self,
         command: &Command,
-        answer: &CommandResponse,
+        response: &CommandResponse,
         before: u64,
         made: Option<Revision>,
     ) -> CheckResult {
         let is_disk_low = self.is_disk_space_low();
         let is_growing_rollback =
-            matches!(answer, CommandResponse::Point(PointChangeResponse::RolledBack(_)))
+            matches!(response, CommandResponse::Point(PointChangeResponse::RolledBack(_)))
                 && self.live > before;
         if is_disk_low && (takes_space(command) || is_growing_rollback) {
             let detail = format!("{command:?} succeeded in spite of the alarms {:?}", self.alarms);
@@ -349,6 +349,7 @@ mod tests {
                 request,
                 PendingCommand { index: self.index, idempotency_key: None, command },
             );
+
             let revision = self.space.revision + i64::from(!events.is_empty());
             let event = |(key, value): &(&'static str, Option<usize>)| {
                 let kv = KeyValue {
@@ -361,6 +362,7 @@ mod tests {
             };
             let change = RevisionEvents { revision, events: events.iter().map(event).collect() };
             let changes = if events.is_empty() { Vec::new() } else { vec![change] };
+
             self.space.applied(
                 self.index,
                 &[ProposalResult { request, revision, result }],
@@ -369,8 +371,8 @@ mod tests {
         }
 
         fn put(&mut self, bytes: usize) -> CheckResult {
-            let answer = Ok(CommandResponse::Put(PutResponse::default()));
-            self.one(a_put(bytes), answer, &[("k", Some(bytes))])
+            let response = Ok(CommandResponse::Put(PutResponse::default()));
+            self.one(a_put(bytes), response, &[("k", Some(bytes))])
         }
     }
 
@@ -385,18 +387,26 @@ mod tests {
     #[test]
     fn quota_limits_only_growth() {
         let mut log = Log::default();
+
         log.put(20).unwrap();
         log.one(quota(11), Ok(CommandResponse::Done), &[]).unwrap();
         log.put(15).unwrap();
-        assert_eq!((log.space.live, log.space.counts.below, log.space.counts.shrunk), (16, 1, 1));
+
+        assert_eq!(log.space.live, 16);
+        assert_eq!(log.space.counts.below, 1);
+        assert_eq!(log.space.counts.shrunk, 1);
+
         assert!(log.put(17).is_err(), "over the quota and more than before");
+
         let delete = Command::Delete(DeleteRequest::key("k"));
         let rejection = Rejection::QuotaExceeded { live: log.space.live, quota: 11 };
         log.one(a_put(30), Err(rejection.clone()), &[]).unwrap();
         assert!(log.one(a_put(3), Err(rejection.clone()), &[]).is_err(), "there is enough space");
         assert!(log.one(delete, Err(rejection), &[]).is_err(), "a delete is never rejected");
+
         let wrong = Rejection::QuotaExceeded { live: 3, quota: 11 };
         assert!(log.one(a_put(30), Err(wrong), &[]).is_err(), "live bytes are reported correctly");
+
         let grant = Command::LeaseGrant { id: 7, ttl: 3 };
         assert!(
             log.one(grant, Ok(CommandResponse::Done), &[]).is_err(),
@@ -410,19 +420,23 @@ mod tests {
         let conf = ConfState { voters: vec![NodeId(4)], ..ConfState::default() };
         log.space.configured(1, &ConfChange::Promote(NodeId(4)), &conf);
         log.index = 1;
+
         let raise = |id| Command::Alarm(AlarmRequest::Activate(NodeId(id), AlarmKind::DiskLow));
         let alarmed = || Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
+
         log.one(raise(5), Ok(CommandResponse::Done), &[]).unwrap();
         log.put(3).unwrap();
         assert!(
             log.one(a_put(3), alarmed(), &[]).is_err(),
             "the alarm of a nonvoter has no effect"
         );
+
         log.one(raise(4), Ok(CommandResponse::Done), &[]).unwrap();
         log.one(a_put(3), alarmed(), &[]).unwrap();
         assert!(log.put(2).is_err(), "it shrinks, but may take space");
         log.one(quota(1), Ok(CommandResponse::Done), &[]).unwrap();
         assert!(log.one(quota(2), alarmed(), &[]).is_err(), "a quota takes no space");
+
         log.space.configured(log.index + 1, &ConfChange::Remove(NodeId(4)), &conf);
         log.index += 1;
         assert!(

@@ -153,8 +153,10 @@ mod tests {
         leased: Revision,
     ) -> CheckResult {
         let (mut changes, mut prev) = (ChangeHistory::default(), None);
+
         for revision in 2..=5 {
             let mut change = change(revision, &["a"]);
+
             if revision == 5 {
                 change.events[0].kv.value = value.into();
             }
@@ -162,6 +164,7 @@ mod tests {
             change.events[0].prev = prev.replace(change.events[0].kv.clone());
             changes.made(&change, Duration::ZERO).unwrap();
         }
+
         let result = Ok(CommandResponse::Undone { keys: 1 });
         check(
             &request,

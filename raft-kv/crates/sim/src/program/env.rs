@@ -69,8 +69,8 @@ impl ProgramEnv {
     /// [`Disconnected`] if no program accepts connections there. As in a real network, the error
     /// may be delayed.
     pub async fn dial(&self, machine: MachineId) -> Result<Connection, Disconnected> {
-        let (answer, answered) = oneshot::channel();
-        self.mailbox.request(ProgramRequest::Dial(self.process, machine, answer));
+        let (response, answered) = oneshot::channel();
+        self.mailbox.request(ProgramRequest::Dial(self.process, machine, response));
         answered.await.unwrap_or(Err(Disconnected))
     }
 }

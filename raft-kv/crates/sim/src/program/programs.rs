@@ -234,8 +234,8 @@ impl Programs {
                 let hangups = self.net.arrived(arrival, cluster.now());
                 self.send_out(cluster, hangups);
             }
-            Some(TimerAction::Refuse(answer)) => drop(answer.send(Err(Disconnected))),
-            Some(TimerAction::Call(from, to, answer)) => self.call(cluster, from, to, answer),
+            Some(TimerAction::Refuse(response)) => drop(response.send(Err(Disconnected))),
+            Some(TimerAction::Call(from, to, response)) => self.call(cluster, from, to, response),
             Some(TimerAction::Progress(key)) => {
                 let Some(watcher) = self.watched.get(&key) else { return };
                 if let Some(revision) = cluster.progress(key) {
@@ -251,20 +251,20 @@ impl Programs {
         cluster: &mut Cluster,
         from: ProcessId,
         to: MachineId,
-        answer: oneshot::Sender<Result<Connection, Disconnected>>,
+        response: oneshot::Sender<Result<Connection, Disconnected>>,
     ) {
         let calls = self.machines[to].calls.clone().filter(|_| !self.net.is_cut(from.machine, to));
         let Some(calls) = calls.filter(|_| self.is_alive(from)) else {
             let timeout = self.net.detection_delay();
-            return self.after(cluster, timeout, TimerAction::Refuse(answer));
+            return self.after(cluster, timeout, TimerAction::Refuse(response));
         };
 
         let process = ProcessId { machine: to, incarnation: self.machines[to].incarnation };
         let (caller, called) = self.net.connect(&self.mailbox, from, process);
         if calls.send(called).is_ok() {
-            let _ = answer.send(Ok(caller));
+            let _ = response.send(Ok(caller));
         } else {
-            let _ = answer.send(Err(Disconnected));
+            let _ = response.send(Err(Disconnected));
         }
     }
 
@@ -346,9 +346,9 @@ impl Programs {
                     self.machines[by.machine].calls = Some(calls);
                 }
             }
-            ProgramRequest::Dial(by, to, answer) => {
+            ProgramRequest::Dial(by, to, response) => {
                 let delay = self.net.delay();
-                self.after(cluster, delay, TimerAction::Call(by, to, answer));
+                self.after(cluster, delay, TimerAction::Call(by, to, response));
             }
             ProgramRequest::Send(link, from, message) => {
                 let sent = self.net.send(link, from.other(), Some(message), cluster.now());

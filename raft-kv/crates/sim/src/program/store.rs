@@ -48,7 +48,7 @@ impl MemberStore {
         command: impl Into<NodeRequest>,
     ) -> Result<(Header, CommandResponse), Error> {
         match self.ask(command.into()).await? {
-            (header, NodeResponse::Applied { answer, .. }) => Ok((header, answer)),
+            (header, NodeResponse::Applied { answer: reply, .. }) => Ok((header, reply)),
             (_, response) => unreachable!("a command was answered by {response:?}"),
         }
     }
@@ -56,7 +56,7 @@ impl MemberStore {
     async fn commit(&self, request: Txn, origin: Origin) -> Result<(Header, TxnResponse), Error> {
         match self.change(NodeRequest::Command { command: Command::Txn(request), origin }).await? {
             (header, CommandResponse::Txn(response)) => Ok((header, response)),
-            (_, answer) => unreachable!("a transaction was answered by {answer:?}"),
+            (_, reply) => unreachable!("a transaction was answered by {reply:?}"),
         }
     }
 
@@ -80,7 +80,7 @@ impl MemberStore {
         let id = self.mailbox.chance(|random| (random.next_u64() >> 1) as LeaseId | 1);
         match self.change(command(id)).await? {
             (_, CommandResponse::Lease { id, .. }) => Ok(id),
-            (_, answer) => unreachable!("a grant was answered by {answer:?}"),
+            (_, response) => unreachable!("a grant was answered by {response:?}"),
         }
     }
 }

@@ -67,12 +67,14 @@ fn machine_of(worker: usize) -> MachineId {
 
 fn begin(seed: u64) -> Run {
     let (record, places) = (Record::default(), Places::default());
+
     let (noted, seen) = (record.clone(), places.clone());
     let mut simulation =
         Simulation::new(seed, ClusterOptions::default().hosts(MANAGERS), move |env| {
             seen.lock().unwrap().insert(env.machine(), env.clone());
             orchestrator::manager(env, noted.clone())
         });
+
     let records: Vec<worker::Shared> = (0..WORKERS).map(|_| worker::Shared::default()).collect();
     for (number, records) in records.iter().enumerate() {
         let (records, noted, node) = (records.clone(), record.clone(), NodeId(number as u64 + 1));
@@ -81,9 +83,11 @@ fn begin(seed: u64) -> Run {
         });
         assert_eq!(machine, machine_of(number));
     }
+
     let (wanted, quiet) = (Arc::new(Mutex::new(BTreeMap::new())), Arc::new(Mutex::new(false)));
     let (wishes, rests) = (wanted.clone(), quiet.clone());
     simulation.machine(move |env| user(env, wishes.clone(), rests.clone()));
+
     Run { simulation, record, places, records, wanted, quiet }
 }
 
@@ -123,12 +127,14 @@ impl Run {
         let leader = self.simulation.leader().filter(|_| random.random_bool(0.5));
         let (manager, worker) =
             (leader.unwrap_or(any), machine_of(random.random_range(0..WORKERS)));
+
         let all: Vec<MachineId> = (0..=machine_of(WORKERS)).collect();
         let but = |one: MachineId| -> Vec<MachineId> {
             all.iter().copied().filter(|it| *it != one).collect()
         };
         let now = self.simulation.now();
         let lasts = Duration::from_millis(random.random_range(200..9_000));
+
         match random.random_range(0..9) {
             0 | 1 => {
                 self.simulation.crash(manager);
@@ -159,7 +165,9 @@ impl Run {
     fn run(mut self, seed: u64) -> Result<Outcome, String> {
         let mut random = stream(seed, "trouble");
         let mut ends = Vec::new();
+
         self.simulation.run_for(Duration::from_secs(10));
+
         let until = self.simulation.now() + TROUBLE;
         while self.simulation.now() < until {
             if random.random_bool(0.7) {
@@ -167,14 +175,17 @@ impl Run {
             } else {
                 self.simulation.heal();
             }
+
             self.simulation.run_for(Duration::from_millis(random.random_range(200..2_500)));
             self.start(&mut ends);
             self.verdict()?;
         }
+
         *self.quiet.lock().unwrap() = true;
         self.simulation.heal();
         (0..MANAGERS)
             .for_each(|manager| self.simulation.set_clock(manager, self.simulation.time()));
+
         let until = self.simulation.now() + SETTLE;
         let mut why = String::new();
         while self.simulation.now() < until {
@@ -186,6 +197,7 @@ impl Run {
                 Err(missing) => why = missing,
             }
         }
+
         Err(format!("the expected state was not reached: {why}"))
     }
 
@@ -223,6 +235,7 @@ impl Run {
     fn settled(&mut self) -> Result<(), String> {
         let seen = self.seen().ok_or("no manager responds")?;
         let wanted = self.wanted.lock().unwrap().clone();
+
         let of = |service: &str| -> Vec<u64> {
             let runs = |task: &&raft_kv_orchestration::Task| {
                 task.service == service
@@ -234,6 +247,7 @@ impl Run {
             slots.sort_unstable();
             slots
         };
+
         for (service, replicas) in &wanted {
             let stored = seen
                 .services
@@ -247,6 +261,7 @@ impl Run {
                 ));
             }
         }
+
         for (number, records) in self.records.iter().enumerate() {
             let (node, records) = (NodeId(number as u64 + 1), records.lock().unwrap());
             let should: Vec<&String> = seen
@@ -259,6 +274,7 @@ impl Run {
             if runs != should {
                 return Err(format!("{node} runs {runs:?} instead of {should:?}"));
             }
+
             for task in &seen.tasks {
                 if records.taken.get(&task.id).is_some_and(|state| *state > task.status.state) {
                     return Err(format!(
@@ -268,6 +284,7 @@ impl Run {
                 }
             }
         }
+
         Ok(())
     }
 }

@@ -54,10 +54,13 @@ pub fn settings() -> SessionSettings {
 pub async fn manager(env: ProgramEnv, record: Record) {
     let orchestrator = Orchestrator::new(env.store(), env.clock());
     let dispatcher = Dispatcher::new(orchestrator.clone(), settings());
+
     let wakes = dispatcher.clone();
     env.spawn(async move { match wakes.run().await {} });
+
     env.spawn(audit(orchestrator.clone(), record.clone()));
     env.spawn(audit_terms(orchestrator.clone(), record.clone()));
+
     let mut calls = env.listen();
     let sessions = env.clone();
     env.spawn(async move {
@@ -65,6 +68,7 @@ pub async fn manager(env: ProgramEnv, record: Record) {
             sessions.spawn(serve(sessions.clone(), call, dispatcher.clone()));
         }
     });
+
     let leadership = env.leadership();
     let duties = run_while_leader(env.leadership(), env.store(), env.clock(), "monitor", |duty| {
         let (orchestrator, leadership, record) =
@@ -87,6 +91,7 @@ pub async fn manager(env: ProgramEnv, record: Record) {
             }
         }
     });
+
     let scheduler = Controller::new("scheduler", orchestrator.clone(), env.leadership());
     tokio::join!(biased; duties, scheduler.objects::<Service>().tasks().workers().run(reconcile));
 }
@@ -161,6 +166,7 @@ async fn serve(
     dispatcher: Dispatcher<MemberStore, ProgramClock>,
 ) {
     let sender = call.sender::<ToWorker>();
+
     let (node, resume) = match call.recv().await {
         Ok(ToManager::Open { node, resume }) => (node, resume),
         Ok(ToManager::Scale { service, replicas, number }) => {
@@ -174,10 +180,12 @@ async fn serve(
         }
         _ => return,
     };
+
     let Ok(mut session) = dispatcher.open(SessionOpening::new(node, "worker").resume(resume)).await
     else {
         return;
     };
+
     let speaker = session.handle();
     loop {
         tokio::select! {
@@ -223,6 +231,7 @@ async fn audit(orch: Orch, record: Record) {
     let mut known: BTreeMap<String, (Option<NodeId>, TaskState)> = BTreeMap::new();
     let mut follow = orch.follow(FollowTarget::Tasks, 0);
     let mut gone = BTreeSet::new();
+
     loop {
         let step = match follow.next().await {
             Ok(step) => step,
@@ -235,6 +244,7 @@ async fn audit(orch: Orch, record: Record) {
                 continue;
             }
         };
+
         for task in step.tasks {
             let now = (task.node, task.status.state);
             if let Some((node, state)) = known.insert(task.id.clone(), now) {
@@ -255,6 +265,7 @@ async fn audit(orch: Orch, record: Record) {
                 record.violation(format!("task {} came back", task.id));
             }
         }
+
         gone.extend(step.removed_tasks);
     }
 }

@@ -53,6 +53,7 @@ pub async fn worker(
     record: Record,
 ) {
     records.lock().unwrap().running.clear();
+
     let mut worker = Worker {
         env,
         node,
@@ -80,21 +81,26 @@ impl Worker {
         let mut call = self.env.dial(self.chance(managers as u64) as usize).await?;
         let sender = call.sender::<ToManager>();
         sender.send(ToManager::Open { node: self.node, resume: self.token.clone() });
+
         self.waits = false;
         let clock = self.env.clock();
         let (mut beat, mut heard) = (clock.now(), clock.now());
+
         loop {
             let now = clock.now();
             if now > heard + Duration::from_secs(4) {
                 // No manager responds.
                 return Err(Disconnected);
             }
+
             if now >= beat {
                 sender.send(ToManager::Beat);
                 beat = now + Duration::from_secs(1);
             }
+
             self.fail_some();
             self.advance(&sender);
+
             tokio::select! {
                 biased;
                 said = call.recv::<ToWorker>() => {
@@ -102,7 +108,7 @@ impl Worker {
                     match said? {
                         ToWorker::Update(update) => self.update(update)?,
                         ToWorker::Beat(after) => beat = clock.now() + after,
-                        ToWorker::Reported(answers) => self.reported(answers)?,
+                        ToWorker::Reported(responses) => self.reported(responses)?,
                         ToWorker::Scaled => unreachable!("a worker sends no scale request"),
                     }
                 }
@@ -120,11 +126,13 @@ impl Worker {
         } else if self.token.as_ref() != Some(&update.applies_to) {
             return Err(Disconnected);
         }
+
         self.token = Some(update.results_in);
         self.assigned.extend(update.tasks.into_iter().map(|task| (task.id.clone(), task)));
         for id in update.removed {
             self.assigned.remove(&id);
         }
+
         if !update.more {
             let gone: Vec<String> = {
                 let records = self.records.lock().unwrap();
@@ -137,6 +145,7 @@ impl Worker {
             };
             gone.iter().for_each(|id| self.stop(id));
         }
+
         Ok(())
     }
 
@@ -173,10 +182,12 @@ impl Worker {
                 // for too long.
                 self.stop(&id);
             }
+
             let local = self.local.get(&id).copied();
             if local.unwrap_or(reported).is_final() {
                 continue;
             }
+
             match local {
                 _ if desired >= TaskState::Shutdown => self.say(&id, TaskState::Shutdown),
                 // The task was started by an earlier run of this worker and ended with it.
@@ -186,6 +197,7 @@ impl Worker {
                 Some(_) => {}
             }
         }
+
         if !self.waits
             && let Some((id, state)) = self.outbox.front()
         {
@@ -197,27 +209,32 @@ impl Worker {
         }
     }
 
-    fn reported(&mut self, answers: Option<Vec<Reported>>) -> Result<(), Disconnected> {
-        let answer = answers.and_then(|answers| answers.first().copied()).ok_or(Disconnected)?;
+    fn reported(&mut self, responses: Option<Vec<Reported>>) -> Result<(), Disconnected> {
+        let response =
+            responses.and_then(|responses| responses.first().copied()).ok_or(Disconnected)?;
         let (id, state) = self.outbox.pop_front().expect("a report was in progress");
         self.waits = false;
+
         if state == LATE_STATE {
             return Ok(());
         }
-        if answer == Reported::Committed {
+
+        if response == Reported::Committed {
             self.records.lock().unwrap().taken.insert(id.clone(), state);
         } else {
             self.local.insert(id.clone(), TaskState::Orphaned);
         }
+
         // The task may have been removed in the meantime, and that update may have overtaken this
         // response.
-        if answer == Reported::Committed
+        if response == Reported::Committed
             && state == TaskState::Starting
             && self.local.get(&id) == Some(&TaskState::Starting)
             && self.assigned.contains_key(&id)
         {
             self.start(&id);
         }
+
         Ok(())
     }
 

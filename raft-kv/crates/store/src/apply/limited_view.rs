@@ -66,12 +66,12 @@ impl StateView for LimitedView<'_> {
         to: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), StorageFailure> {
-        let mut taken = Ok(());
+        let mut result = Ok(());
         self.view.visit(table, from, to, &mut |key, value| {
-            taken = self.take(value.len());
-            if taken.is_ok() { visit(key, value) } else { ControlFlow::Break(()) }
+            result = self.take(value.len());
+            if result.is_ok() { visit(key, value) } else { ControlFlow::Break(()) }
         })?;
-        taken
+        result
     }
 
     fn skipped(&self) -> u64 {
@@ -88,12 +88,14 @@ mod tests {
     #[test]
     fn a_read_ends_at_its_limit() {
         let store = MemoryStore::new();
+
         let record = |key: &'static str, value: usize| {
             (Table::Live, Bytes::from_static(key.as_bytes()), Some(Bytes::from(vec![0; value])))
         };
         let writes =
             vec![record("a", 0), record("b", VALUE_READ_BYTES - 1), record("c", VALUE_READ_BYTES)];
         store.write(StateBatch { writes }).unwrap();
+
         let scan = |view: &dyn StateView| {
             view.scan(Table::Live, b"", None).map(|pair| pair.map(drop)).collect::<Result<_, _>>()
         };
@@ -105,24 +107,31 @@ mod tests {
             });
             visited.map(|()| found)
         };
+
         type Read<'a> = &'a dyn Fn(&dyn StateView) -> Result<Vec<()>, StorageFailure>;
         let reads: [Read<'_>; 2] = [&scan, &visit];
+
         let check = |keys: u64, expect: Option<usize>, left: u64| {
             for read in reads {
                 let mut rest = keys;
-                let found = store.view(|view| read_limited(view, &mut rest, read)).unwrap();
-                assert_eq!((found.map(|found| found.len()), rest), (expect, left), "{keys} keys");
+                let result = store.view(|view| read_limited(view, &mut rest, read)).unwrap();
+                assert_eq!(result.map(|result| result.len()), expect, "{keys} keys");
+                assert_eq!(rest, left, "{keys} keys");
             }
         };
+
         // The value of the last key counts as another one.
         check(5, Some(3), 1);
         check(4, Some(3), 0);
         check(3, None, 0);
         check(0, None, 0);
+
         let mut rest = 2;
         let get = |view: &dyn StateView| view.get(Table::Live, b"c");
-        let found = store.view(|view| read_limited(view, &mut rest, get)).unwrap();
-        assert_eq!((found.flatten().map(|value| value.len()), rest), (Some(VALUE_READ_BYTES), 0));
+        let result = store.view(|view| read_limited(view, &mut rest, get)).unwrap();
+        assert_eq!(result.flatten().map(|value| value.len()), Some(VALUE_READ_BYTES));
+        assert_eq!(rest, 0);
+
         assert_eq!(store.view(|view| read_limited(view, &mut rest, get)).unwrap(), None);
     }
 }

@@ -72,9 +72,9 @@ impl Journal {
         let after = |index: Index| {
             entries.changes.partition_point(|changes| changes.position.index <= index)
         };
-        let found: Vec<_> = entries.changes.range(after(since)..after(now)).cloned().collect();
+        let changes: Vec<_> = entries.changes.range(after(since)..after(now)).cloned().collect();
         // Release the lock before copying the changes, so that applying entries is not blocked.
         drop(entries);
-        Some(found.into_iter().map(Arc::unwrap_or_clone).collect())
+        Some(changes.into_iter().map(Arc::unwrap_or_clone).collect())
     }
 }

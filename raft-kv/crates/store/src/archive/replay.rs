@@ -176,8 +176,8 @@ fn assume_lease(
     assumed: &mut BTreeSet<LeaseId>,
     id: LeaseId,
 ) -> Result<(), StorageFailure> {
-    let held = lease::held(batch.view(), id)?;
-    let record = LeaseRecord { ttl: MIN_LEASE_TTL, held, node: None };
+    let lease_bytes = lease::held(batch.view(), id)?;
+    let record = LeaseRecord { ttl: MIN_LEASE_TTL, held: lease_bytes, node: None };
     batch.overlay.put(Table::Lease, lease_key(id), &record);
     assumed.insert(id);
     Ok(())
@@ -202,7 +202,7 @@ fn replay_record(
     }
 
     let id = from_lease_key(key)?;
-    let held = lease::held(batch.view(), id)?;
+    let lease_bytes = lease::held(batch.view(), id)?;
     assumed.remove(&id);
 
     match value {
@@ -210,11 +210,11 @@ fn replay_record(
             batch.overlay.put(
                 Table::Lease,
                 key.clone(),
-                &LeaseRecord { held, ..decode(Table::Lease, value)? },
+                &LeaseRecord { held: lease_bytes, ..decode(Table::Lease, value)? },
             );
         }
         // The keys are ahead of the records, and the ID was granted again.
-        None if held > 0 => assume_lease(batch, assumed, id)?,
+        None if lease_bytes > 0 => assume_lease(batch, assumed, id)?,
         None => batch.overlay.remove(Table::Lease, key.clone()),
     }
     Ok(())

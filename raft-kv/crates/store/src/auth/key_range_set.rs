@@ -125,7 +125,8 @@ mod tests {
                 let next = keys.iter().find(|key| key.as_bytes() >= from);
                 Ok::<_, ()>(next.map(|key| Bytes::from_static(key.as_bytes())))
             });
-            assert_eq!((found, searched.get()), (Ok(expect), searches), "{keys:?}");
+            assert_eq!(found, Ok(expect), "{keys:?}");
+            assert_eq!(searched.get(), searches, "{keys:?}");
         };
         check(&[], true, 1);
         check(&["a", "a1", "b", "bz"], true, 2);

@@ -190,8 +190,8 @@ impl<'a> AuthorReader<'a> {
         if self.record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
             self.record = record_of(self.view, revision)?;
         }
-        let found = self.record.as_ref().and_then(|record| record.attribution(revision));
-        self.known.insert(revision, found.clone());
-        Ok(found)
+        let attribution = self.record.as_ref().and_then(|record| record.attribution(revision));
+        self.known.insert(revision, attribution.clone());
+        Ok(attribution)
     }
 }

@@ -352,9 +352,9 @@ pub fn is_after(
     revision: Revision,
     time: SystemTime,
 ) -> Result<bool, StorageFailure> {
-    let made = match Gaps::load(view)?.containing(revision) {
+    let made_at = match Gaps::load(view)?.containing(revision) {
         Some(gap) => gap.previous_time.map(from_millis),
         None => AuthorReader::new(view).of(revision)?.map(|by| by.time),
     };
-    Ok(made.is_some_and(|made| made > time))
+    Ok(made_at.is_some_and(|made_at| made_at > time))
 }

@@ -153,9 +153,9 @@ pub fn collect<K: KeyCollector>(
 
     if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
         let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
-        let found = self::range(view, &request, known, budget)?;
-        found.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
-        return Ok(RangeResponse { kvs, more: found.more, count: found.count });
+        let result = self::range(view, &request, known, budget)?;
+        result.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
+        return Ok(RangeResponse { kvs, more: result.more, count: result.count });
     }
 
     if range.is_single() {
@@ -195,7 +195,7 @@ pub fn collect<K: KeyCollector>(
         Ok(())
     };
 
-    let mut added = Ok(());
+    let mut result = Ok(());
     let mut more = false;
     view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |key, record| {
         more = found == limit;
@@ -203,10 +203,10 @@ pub fn collect<K: KeyCollector>(
             return ControlFlow::Break(());
         }
         found += 1;
-        added = add(key, record);
-        if added.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        result = add(key, record);
+        if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
-    added?;
+    result?;
 
     let count = match (known, kvs.last_key()) {
         (Some(count), _) => count,

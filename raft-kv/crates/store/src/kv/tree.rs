@@ -114,7 +114,8 @@ mod tests {
         let large = (0..3 * MAX_COUNTED_FOLDER_KEYS).map(|number| format!("a/{number:04}"));
         let bench = bench(large.chain((0..MAX_TREE_ENTRIES).map(|number| format!("k{number:03}"))));
         let (first, next) = list(&bench, &TreeRequest::default(), 2 * MAX_COUNTED_FOLDER_KEYS);
-        assert_eq!((first[0].as_str(), first.len()), ("a/ 1000+ 7000", MAX_TREE_ENTRIES));
+        assert_eq!(first[0].as_str(), "a/ 1000+ 7000");
+        assert_eq!(first.len(), MAX_TREE_ENTRIES);
         assert_eq!(
             list(&bench, &TreeRequest::default().page(next.unwrap()), 20),
             (vec!["k099 1 5".into()], None)

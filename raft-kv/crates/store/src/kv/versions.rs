@@ -102,8 +102,8 @@ pub fn versions<'a>(
 ) -> Versions<'a> {
     if range.is_single() {
         let key = range.key.clone();
-        let found = version_at(view, &key, at).transpose();
-        return Box::new(found.map(|found| found.map(|stored| (key, stored))).into_iter());
+        let version = version_at(view, &key, at).transpose();
+        return Box::new(version.map(|version| version.map(|stored| (key, stored))).into_iter());
     }
 
     let upper = range.upper();

@@ -1,8 +1,8 @@
 //! Granting, revoking and expiring leases. The state machine has no clock, so the leader tracks the
 //! time and proposes each expiry.
 //!
-//! An expiry must be rejected if it was decided in an earlier term than its entry's term, because a
-//! newer leader may have renewed the lease in the meantime.
+//! If leadership changes between deciding on an expiry and appending it, the expiry is rejected,
+//! because another leader may have renewed the lease in the meantime.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -32,29 +32,31 @@ pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandRes
 
 /// Revokes a lease and deletes its keys.
 pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
-    let size = size_of(batch, id)?.ok_or(Rejection::LeaseNotFound { id })?;
+    let size = lease_size(batch, id)?.ok_or(Rejection::LeaseNotFound { id })?;
     check_disk(batch, size)?;
 
     if is_large(batch, id, size)? {
-        return end_in_steps(batch, id);
+        return start_revoke_job(batch, id);
     }
-    end(batch, id)?;
+    revoke_now(batch, id)?;
     Ok(CommandResponse::Done)
 }
 
 /// The [size](crate::lease::held) of a lease in bytes, if the lease exists.
-fn size_of(batch: &ApplyBatch, id: LeaseId) -> Result<Option<u64>, StorageFailure> {
+fn lease_size(batch: &ApplyBatch, id: LeaseId) -> Result<Option<u64>, StorageFailure> {
     Ok(load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))?.map(|record| record.held))
 }
 
-/// Checks that the disks have room to delete the keys of a lease with this `size`. That room was
+/// Checks that the disks have room to delete the keys of a lease of `size` bytes. That room was
 /// reserved when the keys were written, but another program may have taken it since.
 fn check_disk(batch: &ApplyBatch, size: u64) -> Result<(), Rejection> {
-    // Both numbers are upper bounds, so no key has to be read.
+    // The lease's size and the total size of all leased keys are both upper bounds on the space
+    // that is needed. Using the smaller one avoids reading the keys.
     disk::check_room(batch, DiskUse::Delete, size.min(batch.state.used.leased))
 }
 
-/// Whether a lease with this `size` has more keys than one step of a job deletes.
+/// Returns whether a lease of `size` bytes has too many keys or bytes to delete in one step of a
+/// job.
 fn is_large(batch: &ApplyBatch, id: LeaseId, size: u64) -> Result<bool, StorageFailure> {
     let step_keys = batch.options.step_keys;
 
@@ -62,16 +64,20 @@ fn is_large(batch: &ApplyBatch, id: LeaseId, size: u64) -> Result<bool, StorageF
     if size <= (step_keys * CHANGE_OVERHEAD_BYTES) as u64 {
         return Ok(false);
     }
+    if size > APPLY_STEP_BYTES as u64 {
+        return Ok(true);
+    }
+
     let mut keys = attached(batch.view(), id, b"").take(step_keys + 1);
-    Ok(size > APPLY_STEP_BYTES as u64
-        || keys.try_fold(0, |count, key| key.map(|_| count + 1))? > step_keys)
+    let key_count = keys.try_fold(0, |count, key| key.map(|_| count + 1))?;
+    Ok(key_count > step_keys)
 }
 
-fn end_in_steps(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
+fn start_revoke_job(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
     batch.start_job(Work::Delete { target: DeleteTarget::Lease(id), next_key: Bytes::new() })
 }
 
-/// Rejects an expiry that the leader of an earlier term `decided`.
+/// Rejects an expiry if `decided`, the term in which it was decided, is not its log entry's term.
 fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
     let applied = batch.entry.term;
     if decided != applied {
@@ -80,10 +86,11 @@ fn check_term(batch: &ApplyBatch, decided: Term) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Revokes the leases that the leader of the term `decided` found to have expired, as far as their
-/// keys fit into one batch and onto the disks. The first large lease then starts a
-/// [job](crate::job), unless a job is already running. The leader proposes the remaining leases
-/// again later.
+/// Revokes the leases that the leader found to have expired in the term `decided`.
+///
+/// A lease is skipped if its keys exceed the batch's remaining budget, or if there is too little
+/// disk space to delete them. Large leases are skipped too, except that the first one starts a
+/// [job](crate::job) if none is running. The leader proposes the skipped leases again later.
 pub fn expire(
     batch: &mut ApplyBatch,
     ids: &[LeaseId],
@@ -97,7 +104,7 @@ pub fn expire(
         if batch.state.is_out_of_revisions() {
             break;
         }
-        let size = size_of(batch, id)?.filter(|size| check_disk(batch, *size).is_ok());
+        let size = lease_size(batch, id)?.filter(|size| check_disk(batch, *size).is_ok());
         let Some(size) = size else { continue };
         if is_large(batch, id, size)? {
             first_large.get_or_insert((id, size));
@@ -108,7 +115,7 @@ pub fn expire(
         remaining_bytes = rest;
 
         // As in etcd, each lease that has keys is revoked in its own revision.
-        end(batch, id)?;
+        revoke_now(batch, id)?;
         batch.finish_revision();
     }
 
@@ -116,14 +123,14 @@ pub fn expire(
         // Check the disk again, because the smaller leases may have used up the room for this
         // lease.
         Some((id, size)) if batch.state.job.is_none() && check_disk(batch, size).is_ok() => {
-            end_in_steps(batch, id)
+            start_revoke_job(batch, id)
         }
         _ => Ok(CommandResponse::Done),
     }
 }
 
 /// Removes a lease and deletes its keys.
-fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), StorageFailure> {
+fn revoke_now(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), StorageFailure> {
     let keys: Vec<_> = attached_versions(batch.view(), id, b"").collect::<Result<_, _>>()?;
 
     remove(batch, id);

@@ -158,8 +158,8 @@ fn counted(
 ) -> Result<(), StorageFailure> {
     let record: Option<LeaseRecord> = load(state, Table::Lease, &lease_key(id))?;
     if let Some(record) = record {
-        let held = count(record.held);
-        state.put(Table::Lease, lease_key(id), &LeaseRecord { held, ..record });
+        let lease_bytes = count(record.held);
+        state.put(Table::Lease, lease_key(id), &LeaseRecord { held: lease_bytes, ..record });
     }
     Ok(())
 }
@@ -178,10 +178,11 @@ pub fn check_lease_size(
         return Ok(());
     }
 
-    let held = held(batch.view(), id)?;
-    let others = held.saturating_sub(before.map_or(0, |before| leased_size(key.len(), before)));
+    let lease_bytes = held(batch.view(), id)?;
+    let others =
+        lease_bytes.saturating_sub(before.map_or(0, |before| leased_size(key.len(), before)));
     if others.saturating_add(leased_size(key.len(), value))
-        > held.max(MAX_CLIENT_LEASE_BYTES as u64)
+        > lease_bytes.max(MAX_CLIENT_LEASE_BYTES as u64)
     {
         let why = format!(
             "its keys would exceed {MAX_CLIENT_LEASE_BYTES} bytes, counting at least \

@@ -177,7 +177,7 @@ pub fn admit_replacement(
 pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let conf = applied.conf;
-    let known = ids(&conf);
+    let member_ids = ids(&conf);
 
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
@@ -195,12 +195,12 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
                     Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into()
                 );
             }
-            if !known.contains(&record.id) {
+            if !member_ids.contains(&record.id) {
                 check_room(&list(view, &conf)?, change.adds_replica())?;
             }
             check_free(view, record)
         }
-        ConfChange::Promote(id) | ConfChange::Remove(id) if !known.contains(id) => {
+        ConfChange::Promote(id) | ConfChange::Remove(id) if !member_ids.contains(id) => {
             Err(Rejection::MemberNotFound { id: *id }.into())
         }
         ConfChange::Promote(id) if !conf.learners.contains(id) => {

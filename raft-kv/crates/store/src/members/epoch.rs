@@ -83,9 +83,9 @@ impl<S: StateStore> StateMachine<S> {
     ) -> StateResult<T> {
         self.discard_job()?;
 
-        let known = self.store.view(|view| trust::standing(view, new.member.id))?;
+        let node_status = self.store.view(|view| trust::standing(view, new.member.id))?;
         assert_eq!(
-            known,
+            node_status,
             raft_kv_types::NodeStanding::Unknown,
             "the member of a new epoch has a new ID"
         );

@@ -228,8 +228,8 @@ fn check_key(key: &[u8], value_bytes: usize, has_reserved_keys: bool) -> Result<
         return Ok(());
     };
 
-    let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
-    Err(Rejection::invalid(format!("key \"{shown}\""), why))
+    let key_text = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
+    Err(Rejection::invalid(format!("key \"{key_text}\""), why))
 }
 
 /// Writes the history record for the last revision, which changed these keys.

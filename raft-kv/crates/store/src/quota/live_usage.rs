@@ -132,11 +132,11 @@ pub fn usage(view: &dyn StateView) -> Result<Usage, StorageFailure> {
 
 /// Computes the expected result of [`usage`] by reading all keys. For checks only.
 pub fn recount(view: &dyn StateView) -> Result<Usage, StorageFailure> {
-    let mut found = Usage { quota: load_meta(view, meta::QUOTA)?, bytes: 0, keys: 0 };
+    let mut usage = Usage { quota: load_meta(view, meta::QUOTA)?, bytes: 0, keys: 0 };
     for pair in versions(view, &KeyRange::all(), Some(load_meta(view, meta::REVISION)?)) {
         let (key, stored) = pair?;
-        found.keys += 1;
-        found.bytes += (key.len() + stored.value_len()) as u64;
+        usage.keys += 1;
+        usage.bytes += (key.len() + stored.value_len()) as u64;
     }
-    Ok(found)
+    Ok(usage)
 }

@@ -39,11 +39,13 @@ fn scan(view: &dyn StateView, table: Table, from: &[u8], to: Option<&[u8]>) -> V
 
     let mut visited = 0;
     let all = view.visit(table, from, to, &mut |key, value| {
-        assert_eq!((key, value), (&keys[visited][..], &values[visited][..]));
+        assert_eq!(key, &keys[visited][..]);
+        assert_eq!(value, &values[visited][..]);
         visited += 1;
         ControlFlow::Continue(())
     });
-    assert_eq!((all, visited), (Ok(()), keys.len()));
+    assert_eq!(all, Ok(()));
+    assert_eq!(visited, keys.len());
     keys
 }
 
@@ -76,8 +78,8 @@ fn scans_are_ordered_and_bounded<S: StateStore>(store: &S) {
                 .filter(|key| *key >= from && to.is_none_or(|to| **key < to))
                 .map(|key| key.to_vec())
                 .collect();
-            let found = store.view(|view| scan(view, Table::Live, from, *to));
-            assert_eq!(found, expected, "from {from:?} to {to:?}");
+            let pairs = store.view(|view| scan(view, Table::Live, from, *to));
+            assert_eq!(pairs, expected, "from {from:?} to {to:?}");
         }
     }
 
@@ -142,7 +144,8 @@ fn views_are_frozen<S: StateStore>(store: &S) {
         assert_eq!(view.get(Table::Live, b"b").expect("read"), None);
         assert!(view.get(Table::Past, b"p").expect("read").is_some(), "one view over all tables");
         let first = pairs.next().expect("one pair").expect("read");
-        assert_eq!((first.0.as_ref(), first.1.as_ref()), (&b"a"[..], &b"1"[..]));
+        assert_eq!(first.0.as_ref(), &b"a"[..]);
+        assert_eq!(first.1.as_ref(), &b"1"[..]);
         assert!(pairs.next().is_none());
     });
 

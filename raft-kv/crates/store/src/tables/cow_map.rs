@@ -222,19 +222,23 @@ mod tests {
     fn a_map_grows_and_becomes_empty_again() {
         const KEYS: u32 = 5000;
         let order = |step: u32| (0..KEYS).map(move |at| key((at * step % KEYS) as u16));
+
         for (written, removed) in [(1, 1), (1, 1237), (KEYS - 1, 1), (1237, KEYS - 1), (1237, 3001)]
         {
             let (mut map, mut model) = (CowMap::default(), Model::new());
             for key in order(written) {
                 assert_eq!(map.insert(key.clone(), key[1]), model.insert(key.clone(), key[1]));
             }
+
             let full = (map.clone(), model.clone());
             for (at, key) in order(removed).enumerate() {
                 if at % 500 == 0 {
                     check(&map, &model).unwrap();
                 }
-                assert_eq!((map.remove(&key), map.get(&key)), (model.remove(&key), None));
+                assert_eq!(map.remove(&key), model.remove(&key));
+                assert_eq!(map.get(&key), None);
             }
+
             check(&map, &model).unwrap();
             check(&full.0, &full.1).unwrap();
         }
@@ -265,11 +269,13 @@ mod tests {
         ) {
             let (mut map, mut model) = (CowMap::default(), Model::new());
             let mut copies = Vec::new();
+
             if ascending {
                 for number in 0..300 {
                     prop_assert_eq!(map.insert(key(number), 0), model.insert(key(number), 0));
                 }
             }
+
             for (at, (number, value)) in steps.into_iter().enumerate() {
                 if at % 250 == 0 {
                     copies.push((map.clone(), model.clone()));
@@ -280,16 +286,18 @@ mod tests {
                     None => prop_assert_eq!(map.remove(&key), model.remove(&key)),
                 }
             }
+
             check(&map, &model)?;
             for (map, model) in &copies {
                 check(map, model)?;
             }
+
             for (from, to) in bounds {
                 let (from, to) = (key(from), to.map(key));
-                let found: Vec<_> = map.range(&from, to.as_deref()).map(|(key, _)| key.clone()).collect();
+                let keys: Vec<_> = map.range(&from, to.as_deref()).map(|(key, _)| key.clone()).collect();
                 let within = |key: &&Bytes| **key >= from && to.as_ref().is_none_or(|to| *key < to);
                 let expect: Vec<_> = model.keys().filter(within).cloned().collect();
-                prop_assert_eq!(found, expect);
+                prop_assert_eq!(keys, expect);
                 prop_assert_eq!(map.get(&from), model.get(&from));
             }
         }

@@ -620,11 +620,13 @@ mod tests {
             let [create_revision, mod_revision, version, lease] = numbers;
             let record = VersionRecord { create_revision, mod_revision, version, lease, value };
             let mut bytes = record.to_bytes().to_vec();
+
             if let Some((at, byte)) = change {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;
             }
             bytes.truncate(bytes.len() - cut);
+
             let borrowed = borrow_version(b"k", &bytes).map(|(kv, value)| VersionRecord {
                 create_revision: kv.create_revision,
                 mod_revision: kv.mod_revision,

@@ -21,12 +21,15 @@ struct Maps {
     bytes: usize,
 }
 
+/// A key that was written, and its previous value.
+type UndoRecord = (Table, Bytes, Option<Bytes>);
+
 #[derive(Default, Debug)]
 struct Inner {
     /// Shared with the open views and snapshots. Copied if it is written while one of them uses it.
     maps: Arc<Maps>,
-    /// For each batch since the last flush, the previous values in the order of its writes.
-    unflushed: Vec<Vec<(Table, Bytes, Option<Bytes>)>>,
+    /// The undo log of each batch since the last flush.
+    unflushed: Vec<Vec<UndoRecord>>,
 }
 
 /// An ordered in-memory store. Clones share the same data.
@@ -45,7 +48,7 @@ impl MemoryStore {
         let mut inner = self.0.lock();
         let inner = &mut *inner;
         while inner.unflushed.len() > keep {
-            let undo = inner.unflushed.pop().expect("there are more batches than to keep");
+            let undo = inner.unflushed.pop().expect("the loop condition ensures a batch");
             for (table, key, before) in undo.into_iter().rev() {
                 Arc::make_mut(&mut inner.maps).set(table, key, before);
             }
@@ -80,7 +83,7 @@ impl MemoryStore {
         copy
     }
 
-    /// Replaces the content with that of `other` and flushes it, like a member that installs a
+    /// Replaces the content with a copy of `other` and flushes it, like a member that installs a
     /// snapshot.
     pub fn replace(&self, other: &MemoryStore) {
         let maps = other.0.lock().maps.clone();
@@ -156,8 +159,9 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_goes_its_own_way() {
+    fn snapshot_is_independent_of_the_store() {
         let store = MemoryStore::new();
+
         let write = |store: &MemoryStore, value: &'static [u8]| {
             let writes =
                 vec![(Table::Live, Bytes::from_static(b"k"), Some(Bytes::from_static(value)))];
@@ -165,15 +169,22 @@ mod tests {
         };
         let read =
             |store: &MemoryStore| store.view(|view| view.get(Table::Live, b"k").unwrap().unwrap());
+
         write(&store, b"1");
         let snapshot = store.snapshot();
         write(&store, b"2");
-        assert_eq!((read(&snapshot).as_ref(), read(&store).as_ref()), (&b"1"[..], &b"2"[..]));
+
+        assert_eq!(read(&snapshot).as_ref(), &b"1"[..]);
+        assert_eq!(read(&store).as_ref(), &b"2"[..]);
+
         snapshot.crash(0);
         assert_eq!(read(&snapshot).as_ref(), b"1");
+
         let crashed = store.after_crash(0);
         assert_eq!(crashed.view(|view| view.get(Table::Live, b"k").unwrap()), None);
-        assert_eq!((crashed.unflushed(), read(&store).as_ref()), (0, &b"2"[..]));
+        assert_eq!(crashed.unflushed(), 0);
+        assert_eq!(read(&store).as_ref(), &b"2"[..]);
+
         store.replace(&snapshot);
         assert_eq!(read(&store).as_ref(), b"1");
     }

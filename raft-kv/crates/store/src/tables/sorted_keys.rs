@@ -77,8 +77,8 @@ impl SortedKeys {
         let lower = heads.iter().filter(|other| **other < head).count();
         let equal = heads[lower..].iter().take_while(|other| **other == head).count();
 
-        let found = self.keys[lower..lower + equal].binary_search_by(|other| other[..].cmp(key));
-        found.map(|at| lower + at).map_err(|at| lower + at)
+        let index = self.keys[lower..lower + equal].binary_search_by(|other| other[..].cmp(key));
+        index.map(|at| lower + at).map_err(|at| lower + at)
     }
 
     /// The number of keys that are not above `key`.

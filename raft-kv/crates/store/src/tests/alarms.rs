@@ -22,18 +22,21 @@ fn low_space_rejects_writes_that_need_space() {
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.put("k", "v").unwrap();
     bench.ask(points::create("early", None, 1)).unwrap();
+
     bench.ask(raise(AlarmKind::NoSpace)).unwrap();
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
     let point = points::create("late", None, 1);
     for command in [put("k", "w"), Command::LeaseGrant { id: 2, ttl: 60 }, nested_put(), point] {
         assert_eq!(bench.ask(command), rejected);
     }
+
     // This also applies within the batch that activates it.
     bench.ask(end(AlarmKind::NoSpace)).unwrap();
     let batch = [raise(AlarmKind::NoSpace), put("k", "x"), end(AlarmKind::NoSpace), put("k", "y")];
     let applied = bench.entries(&[Vec::from(batch)]);
     let results: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.result.is_ok()).collect();
     assert_eq!(results, [true, false, true, true]);
+
     bench.ask(raise(AlarmKind::NoSpace)).unwrap();
     for command in [
         delete(KeyRange::key("k")),
@@ -43,6 +46,7 @@ fn low_space_rejects_writes_that_need_space() {
     ] {
         assert!(bench.ask(command.clone()).is_ok(), "{command:?}");
     }
+
     assert_eq!(bench.view(read::check_read).unwrap(), Ok(()));
 }
 
@@ -58,6 +62,7 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     let other = NodeId(8);
     let record = member(other, "two");
     config(&mut bench, ConfChange::AddLearner(record), &[VOTER], &[other]);
+
     let say = |bench: &mut Bench, kind, raised: bool| {
         let request = if raised {
             AlarmRequest::Activate(other, kind)
@@ -66,12 +71,14 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
         };
         bench.ask(Command::Alarm(request)).unwrap();
     };
+
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     say(&mut bench, AlarmKind::DiskLow, true);
     bench.put("k", "of a learner's disk nobody hears").unwrap();
     bench.ask(points::create("small", None, 1)).unwrap();
     bench.put("k", "of a learner's disk nobody hears at all").unwrap();
     bench.ask(points::create("large", None, 1)).unwrap();
+
     config(&mut bench, ConfChange::Promote(other), &[VOTER, other], &[]);
     assert_eq!(bench.put("k", ""), rejected);
     assert_eq!(bench.ask(nested_put()), rejected);
@@ -79,15 +86,18 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
         bench.view(|view| read::check_space(view, &put("k", "v"))).unwrap(),
         rejected.map(drop)
     );
+
     bench.reopen();
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     assert_eq!(bench.put("k", ""), rejected);
+
     // Commands that free space or need none are accepted.
     bench.ask(points::rollback("small", None, 1)).unwrap();
     assert_eq!(bench.ask(points::rollback("large", None, 1)), rejected);
     bench.ask(Command::Compact { revision: 2 }).unwrap();
     bench.ask(delete(KeyRange::all())).unwrap();
     bench.ask(Command::Quota { bytes: None }).unwrap();
+
     // Deactivating one kind of alarm does not affect the other.
     say(&mut bench, AlarmKind::NoSpace, true);
     say(&mut bench, AlarmKind::DiskLow, false);
@@ -95,6 +105,7 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     say(&mut bench, AlarmKind::DiskLow, true);
     say(&mut bench, AlarmKind::NoSpace, false);
     assert_eq!(bench.put("k", ""), rejected);
+
     // The alarm of a removed member has no effect.
     config(&mut bench, ConfChange::Remove(other), &[VOTER], &[]);
     assert_eq!(bench.view(read::alarms).unwrap(), []);
@@ -106,6 +117,7 @@ fn a_corrupt_state_rejects_reads_and_writes() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
     bench.ask(raise(AlarmKind::Corrupt)).unwrap();
+
     let rejected = Rejection::AlarmActive { kind: AlarmKind::Corrupt };
     let commands = [
         put("k", "w"),
@@ -119,16 +131,20 @@ fn a_corrupt_state_rejects_reads_and_writes() {
     for command in commands {
         assert_eq!(bench.ask(command), Err(rejected.clone()));
     }
+
     assert_eq!(bench.view(read::check_read).unwrap(), Err(rejected));
     assert_eq!(bench.view(read::alarms).unwrap(), [(VOTER, AlarmKind::Corrupt)]);
+
     bench.ask(Command::MemberUpdate(genesis().member)).unwrap();
     bench.ask(raise(AlarmKind::NoSpace)).unwrap();
     bench.reopen();
     assert_eq!(bench.view(read::alarms).unwrap().len(), 2);
+
     bench.ask(end(AlarmKind::Corrupt)).unwrap();
     bench.ask(end(AlarmKind::Corrupt)).unwrap();
     assert_eq!(bench.view(read::alarms).unwrap(), [(VOTER, AlarmKind::NoSpace)]);
     bench.ask(delete(KeyRange::key("k"))).unwrap();
+
     assert!(bench.ask(Command::Alarm(AlarmRequest::List(None))).is_err());
     let unknown_node = Command::Alarm(AlarmRequest::Activate(NodeId(1), AlarmKind::NoSpace));
     assert_eq!(bench.ask(unknown_node), Err(Rejection::MemberNotFound { id: NodeId(1) }));

@@ -101,6 +101,7 @@ pub fn replayed(
 ) -> MemoryStore {
     let store = full.snapshot();
     let mut replay = Replay::open(store.clone()).unwrap();
+
     let advance = |replay: &mut Replay<MemoryStore>, revision: Revision| {
         let missing = replay.position().revision + 1..=revision;
         events
@@ -108,6 +109,7 @@ pub fn replayed(
             .filter(|it| missing.contains(&it.revision))
             .for_each(|it| replay.revision(it).unwrap());
     };
+
     let (early, late): (Vec<_>, Vec<_>) =
         records.iter().partition(|it| it.position.index <= to.index);
     for changes in early {
@@ -116,6 +118,7 @@ pub fn replayed(
     }
     advance(&mut replay, to.revision);
     late.into_iter().for_each(|changes| replay.learn_leases(changes).unwrap());
+
     store
 }
 
@@ -126,6 +129,7 @@ fn a_restored_state_equals_the_original_class_by_class() {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut bench, journal) = journaled();
         let (mut events, mut states) = (Vec::new(), vec![copy(&bench)]);
+
         for _ in 0..60 {
             let entry: Vec<_> = (0..random.random_range(1..4))
                 .map(|_| from_node(VOTER, random_command(random)))
@@ -133,7 +137,9 @@ fn a_restored_state_equals_the_original_class_by_class() {
             events.extend(bench.entries(&[entry]).changes);
             states.push(copy(&bench));
         }
+
         let exact = bench.view(|view| read_pages(&journal, view, 1));
+
         for (at, original) in states.iter().enumerate().skip(1) {
             let (full, to) =
                 (&states[random.random_range(0..at)], original.view(Position::of).unwrap());
@@ -154,14 +160,17 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
     for seed in 0..8 {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut bench, journal) = journaled();
+
         let mut change = |bench: &mut Bench, commands| {
             (0..commands).for_each(|_| {
                 drop(bench.entries(&[vec![from_node(VOTER, random_command(random))]]))
             });
         };
         let restart = |bench: &Bench| journal.reset(bench.machine.applied().index);
+
         change(&mut bench, 40);
         restart(&bench);
+
         let mut reader = PageReader::new(1);
         let changes = loop {
             let page = bench.view(|view| Page::read(&journal, view, &reader.request, 600)).unwrap();
@@ -177,6 +186,7 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
                 restart(&bench);
             }
         };
+
         // The size of a lease's keys is not archived.
         let comparable = |RecordChanges { position, is_complete, writes, .. }: &RecordChanges| {
             let writes = writes.clone().into_iter();
@@ -184,6 +194,7 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
                 writes.map(|(place, value)| (value.filter(|_| place.0 != Table::Lease), place));
             (*position, *is_complete, writes.collect::<Vec<_>>())
         };
+
         let expected = bench.view(RecordChanges::complete).unwrap();
         assert_eq!(
             changes.iter().map(comparable).collect::<Vec<_>>(),
@@ -251,6 +262,7 @@ fn the_journal_is_bounded_and_ignores_keys() {
 fn later_revocations_are_named_and_kept() {
     let (mut bench, journal) = journaled();
     let (range, password) = (KeyRange::prefix("a"), || Some(PasswordHash::Sealed(sealed("hash"))));
+
     bench.auth_ok([
         role_add("r"),
         role_grant("r", PermissionKind::ReadWrite, range.clone()),
@@ -261,6 +273,7 @@ fn later_revocations_are_named_and_kept() {
     for change in [issue(10), issue(11), create_token("kept"), create_token("lost")] {
         bench.trust(change).unwrap();
     }
+
     let then = copy(&bench);
     bench.auth_ok([
         AuthChange::UserDelete { name: "gone".into() },
@@ -277,16 +290,19 @@ fn later_revocations_are_named_and_kept() {
     ] {
         bench.trust(change).unwrap();
     }
+
     let mut later = then.view(Records::of).unwrap();
     bench
         .view(|view| read_pages(&journal, view, 1))
         .into_iter()
         .for_each(|changes| later.apply(changes));
-    let found = || then.view(|view| later_revocations(view, &later, true)).unwrap();
+
+    let revocations = || then.view(|view| later_revocations(view, &later, true)).unwrap();
     let mut replay = Replay::open(then.clone()).unwrap();
     let root = format!("root {} was replaced", RootDigest([1; 32]));
+
     let kept: Vec<_> =
-        found().iter().map(|it| (it.what.clone(), replay.keep(it).unwrap())).collect();
+        revocations().iter().map(|it| (it.what.clone(), replay.keep(it).unwrap())).collect();
     let expect = [
         (&root[..], false),
         (&format!("client \"n10\" ({}) was removed", NodeId(10)), true),
@@ -297,6 +313,7 @@ fn later_revocations_are_named_and_kept() {
         ("role \"r\" lost a permission for \"a\"", true),
     ];
     assert_eq!(kept, expect.map(|(what, is_kept)| (what.to_owned(), is_kept)));
-    assert_eq!(found().into_iter().map(|it| it.what).collect::<Vec<_>>(), [root]);
+
+    assert_eq!(revocations().into_iter().map(|it| it.what).collect::<Vec<_>>(), [root]);
     assert_eq!(then.view(|view| auth::user_names(view)).unwrap(), ["u"]);
 }

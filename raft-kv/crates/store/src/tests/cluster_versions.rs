@@ -30,10 +30,8 @@ fn the_cluster_version_requires_the_newest_incarnation_of_every_member() {
         let result = bench.ask(Command::RaiseClusterVersion { to: NEXT, counted });
         assert_eq!(result.is_ok(), rises, "{result:?}");
         let expect = if rises { NEXT } else { NEWEST };
-        assert_eq!(
-            (bench.machine.cluster_version(), bench.view(read::cluster_version).unwrap()),
-            (expect, expect)
-        );
+        assert_eq!(bench.machine.cluster_version(), expect);
+        assert_eq!(bench.view(read::cluster_version).unwrap(), expect);
         bench.reopen();
         assert_eq!(bench.machine.cluster_version(), expect);
     };

@@ -166,6 +166,7 @@ fn ranges_in_a_transaction_cost_other_members_nothing() {
 #[test]
 fn all_members_limit_the_conditions_of_a_transaction() {
     let (mut asked, mut other) = (Member::new(true), Member::new(false));
+
     let command = |compared: u64, counted: u64| {
         let compares = vec![exist(first(compared))];
         Command::Txn(Txn {
@@ -174,6 +175,7 @@ fn all_members_limit_the_conditions_of_a_transaction() {
             failure: vec![],
         })
     };
+
     let before = asked.state().0;
     let costly = command(MAX_TXN_READ_KEYS + 1, 1);
     assert!(is_too_costly(&asked.cost(&costly)));
@@ -185,16 +187,16 @@ fn all_members_limit_the_conditions_of_a_transaction() {
         );
         assert_eq!(member.state().0, before);
     }
+
     let largest = command(MAX_TXN_READ_KEYS - 50, 50);
     assert_eq!(asked.cost(&largest), Ok(MAX_TXN_READ_KEYS));
     let Ok(CommandResponse::Txn(response)) = asked.apply(None, largest.clone()).0 else {
         panic!("it is at the limit")
     };
     let counted = RangeResponse { count: 50, ..Default::default() };
-    assert_eq!(
-        (response.succeeded, &response.responses[0]),
-        (true, &TxnOpResponse::Range(counted))
-    );
+    assert!(response.succeeded);
+    assert_eq!(&response.responses[0], &TxnOpResponse::Range(counted));
+
     other.apply(None, largest).0.unwrap();
     assert_eq!(asked.state(), other.state());
 }
@@ -203,13 +205,16 @@ fn all_members_limit_the_conditions_of_a_transaction() {
 fn the_cost_of_a_command_includes_deletes() {
     let member = &Member::new(true);
     let delete = |range| DeleteRequest { range, prev_kv: false };
+
     let check = |command: Command, depends: bool, cost: u64| {
         assert_eq!(read::depends_on_keys(&command), depends, "{command:?}");
         assert_eq!(member.cost(&command), Ok(cost), "{command:?}");
     };
+
     check(Command::Delete(delete(KeyRange::all())), true, KEYS);
     check(Command::Delete(delete(KeyRange::key(key(1)))), false, 1);
     check(put("a", "b"), false, 0);
+
     let mixed = Txn {
         compares: vec![exist(first(100))],
         success: vec![count(first(20)), TxnOp::Delete(delete(first(3))), put_a()],
@@ -217,6 +222,7 @@ fn the_cost_of_a_command_includes_deletes() {
         failure: vec![TxnOp::Delete(delete(KeyRange::all()))],
     };
     check(Command::Txn(mixed), true, 123);
+
     // A range that rejects the transaction is not read.
     let future = RangeRequest::new(KeyRange::all()).at_revision(i64::MAX);
     check(
@@ -242,8 +248,10 @@ fn the_cost_of_a_delete_includes_values() {
 fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
     let (mut asked, mut other) = (Member::new(true), Member::new(false));
     let once = |seq| Some(IdempotencyKey { client: 1, seq });
+
     let get = TxnOp::get("a");
     let command = Command::Txn(Txn { success: vec![put_a(), get], ..Default::default() });
+
     let response = asked.apply(once(1), command.clone()).0;
     let Ok(CommandResponse::Txn(TxnResponse { responses, .. })) = &response else {
         panic!("{response:?}")
@@ -252,8 +260,10 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
         matches!(&responses[1], TxnOpResponse::Range(found) if found.count == 1),
         "{response:?}"
     );
+
     assert_eq!(other.apply(once(1), command.clone()).0, response);
     assert_eq!(other.apply(once(1), command).0, response, "the stored response");
+
     let ranges = Txn { success: vec![put_a(), count(first(2))], ..Default::default() };
     let nested = Command::Txn(Txn { failure: vec![TxnOp::Txn(ranges)], ..Default::default() });
     assert!(crate::command::validate::validate_repeatable(&nested).is_err());
@@ -273,11 +283,13 @@ fn a_large_delete_is_written_before_the_next_entry() {
     let last = entries[2].index;
     let mut work = member.machine.begin(entries);
     assert!(member.machine.advance(&mut work).unwrap());
-    let done = work.take_output();
-    assert_eq!((done.outcomes.len(), done.changes[0].events.len() as u64), (1, KEYS));
+    let step_output = work.take_output();
+    assert_eq!(step_output.outcomes.len(), 1);
+    assert_eq!(step_output.changes[0].events.len() as u64, KEYS);
     assert_eq!(member.machine.applied().index, last - 2);
     assert!(!member.machine.advance(&mut work).unwrap());
-    assert_eq!((work.take_output().outcomes.len(), member.machine.applied().index), (2, last));
+    assert_eq!(work.take_output().outcomes.len(), 2);
+    assert_eq!(member.machine.applied().index, last);
 }
 
 /// Enables authentication. Returns a user that may read and write all keys, but is not an

@@ -50,16 +50,21 @@ fn a_new_epoch_has_one_member_and_rejects_all_others() {
     let mut bench = before();
     let applied = bench.machine.applied();
     let new = new_epoch(&bench, bench.machine.revision());
+
     let boundary = bench.machine.begin_epoch(&new).unwrap();
-    assert_eq!((boundary.index, boundary.term), (applied.index + 1, new.term));
+    assert_eq!(boundary.index, applied.index + 1);
+    assert_eq!(boundary.term, new.term);
     assert_eq!(boundary.conf, ConfState { voters: vec![NEW], ..ConfState::default() });
+
     // The state was flushed, so a crash right afterwards changes nothing.
     bench.machine.store().crash(0);
     bench.reopen();
     assert_eq!(bench.machine.applied(), boundary);
+
     let ids: Vec<_> =
         bench.view(read::members).unwrap().iter().map(|member| member.record.id).collect();
     assert_eq!(ids, [NEW]);
+
     let check = |id, expect| {
         assert_eq!(bench.standing(id), expect, "{id}");
     };
@@ -68,6 +73,7 @@ fn a_new_epoch_has_one_member_and_rejects_all_others() {
     check(20, NodeStanding::Known(Role::Client));
     check(21, NodeStanding::Known(Role::Worker));
     check(23, NodeStanding::Unknown);
+
     assert_eq!(bench.view(read::alarms).unwrap(), []);
     assert_eq!(bench.view(read::tokens).unwrap().len(), 1);
     assert_eq!(bench.view(read::epoch).unwrap(), 2);
@@ -79,15 +85,18 @@ fn a_new_epoch_reuses_no_revision() {
     let mut bench = Bench::new();
     bench.put("a", "1").unwrap();
     bench.put("a", "2").unwrap();
+
     let point = |name| points::create(name, None, 1);
     bench.ask(point("sure")).unwrap();
     let last_committed = bench.machine.revision();
     bench.put("b", "3").unwrap();
     bench.ask(point("doubtful")).unwrap();
+
     let last = bench.machine.revision();
     let new = new_epoch(&bench, last_committed);
     bench.machine.begin_epoch(&new).unwrap();
     bench.reopen();
+
     assert_eq!(bench.machine.revision(), last + MARGIN);
     for revision in [last_committed - 1, last, last + 1, last + MARGIN - 1] {
         let compacted =
@@ -96,13 +105,16 @@ fn a_new_epoch_reuses_no_revision() {
         let request = RangeRequest::key("a").at_revision(revision);
         assert!(compacted(bench.range(&request).err()), "{revision}");
     }
+
     let points: Vec<_> =
         bench.view(read::points).unwrap().into_iter().map(|point| point.name).collect();
     assert_eq!(points, ["sure"], "another member may have had other data at that revision");
     assert_eq!(bench.get("a", last_committed).unwrap().value, "2");
     assert_eq!(bench.get("b", 0).unwrap().value, "3");
+
     bench.collect_all();
     assert_eq!(bench.get("a", last_committed).unwrap().value, "2");
+
     bench.term = new.term;
     bench.put("c", "4").unwrap();
     assert_eq!(bench.get("c", 0).unwrap().mod_revision, last + MARGIN + 1);
@@ -115,7 +127,8 @@ fn each_recovery_increases_the_epoch() {
     for (epoch, id) in [(1, 70), (2, 71), (3, 72)] {
         assert_eq!(bench.view(read::epoch).unwrap(), epoch);
         let mut new = new_epoch(&bench, bench.machine.revision());
-        (new.member.id, new.node.id) = (NodeId(id), NodeId(id));
+        new.member.id = NodeId(id);
+        new.node.id = NodeId(id);
         bench.machine.begin_epoch(&new).unwrap();
     }
     assert_eq!(bench.standing(71), NodeStanding::Removed);
@@ -129,6 +142,7 @@ fn a_new_cluster_accepts_changes_when_enough_members_vote() {
         StateMachine::create(&store, &Genesis { voters: 3, ..genesis() }).unwrap();
         Bench::open(store)
     };
+
     let mut bench = new_cluster();
     for (change, voters, forming) in [
         (ConfChange::Promote(NodeId(8)), vec![VOTER, NodeId(8)], Some(3)),
@@ -139,8 +153,10 @@ fn a_new_cluster_accepts_changes_when_enough_members_vote() {
         bench.configure(change, after);
         assert_eq!(bench.view(read::forming).unwrap(), forming);
     }
+
     let mut bench = new_cluster();
     assert!(!bench.view(read::had_other_members).unwrap());
+
     let new = new_epoch(&bench, bench.machine.revision());
     bench.machine.begin_epoch(&new).unwrap();
     assert!(bench.view(read::had_other_members).unwrap());

@@ -20,8 +20,8 @@ fn op(command: Command) -> TxnOp {
     }
 }
 
-fn answer_txn(answer: Result<CommandResponse, Rejection>) -> TxnResponse {
-    match answer {
+fn answer_txn(reply: Result<CommandResponse, Rejection>) -> TxnResponse {
+    match reply {
         Ok(CommandResponse::Txn(response)) => response,
         other => panic!("not a transaction's answer: {other:?}"),
     }
@@ -38,6 +38,7 @@ fn a_compare_of_a_missing_key() {
         let request = txn(vec![compare("missing", op, target)], vec![], vec![]);
         answer_txn(bench.ask(Command::Txn(request))).succeeded
     };
+
     for op in [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater] {
         assert!(
             !holds(op, CompareTarget::Value(bytes(""))),
@@ -48,6 +49,7 @@ fn a_compare_of_a_missing_key() {
             "a missing key's value never compares: {op:?}"
         );
     }
+
     assert!(holds(CompareOp::Equal, CompareTarget::Version(0)));
     assert!(holds(CompareOp::Less, CompareTarget::Mod(5)));
     assert!(holds(CompareOp::Equal, CompareTarget::Create(0)));
@@ -71,6 +73,7 @@ fn a_compare_over_a_range_must_hold_for_every_key() {
 fn only_changes_create_revisions() {
     let mut bench = Bench::new();
     assert_eq!(bench.machine.revision(), 1);
+
     for quiet in [
         delete(KeyRange::all()),
         Command::LeaseGrant { id: 1, ttl: 5 },
@@ -82,15 +85,17 @@ fn only_changes_create_revisions() {
         bench.run(quiet.clone());
         assert_eq!(bench.machine.revision(), 1, "{quiet:?}");
     }
+
     let two = txn(vec![], vec![op(put("a", "")), op(put("b", ""))], vec![]);
     let applied = bench.run(Command::Txn(two));
-    assert_eq!(
-        (bench.machine.revision(), applied.changes.len(), applied.changes[0].events.len()),
-        (2, 1, 2)
-    );
+    assert_eq!(bench.machine.revision(), 2);
+    assert_eq!(applied.changes.len(), 1);
+    assert_eq!(applied.changes[0].events.len(), 2);
+
     // The first entry of a new leader only changes the applied index.
     let applied = bench.payload(CommittedPayload::Proposals(Bytes::new()));
-    assert_eq!((applied.outcomes, applied.changes), (vec![], vec![]));
+    assert_eq!(applied.outcomes, vec![]);
+    assert_eq!(applied.changes, vec![]);
 }
 
 #[test]
@@ -100,11 +105,18 @@ fn a_deleted_key_starts_over() {
     bench.put("k", "2").unwrap();
     bench.ask(delete(KeyRange::key(bytes("k")))).unwrap();
     bench.put("k", "3").unwrap();
+
     let kv = bench.get("k", 0).unwrap();
-    assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (5, 5, 1));
+    assert_eq!(kv.create_revision, 5);
+    assert_eq!(kv.mod_revision, 5);
+    assert_eq!(kv.version, 1);
+
     assert_eq!(bench.get("k", 4), None, "it was deleted then");
     let kv = bench.get("k", 3).unwrap();
-    assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (2, 3, 2));
+    assert_eq!(kv.create_revision, 2);
+    assert_eq!(kv.mod_revision, 3);
+    assert_eq!(kv.version, 2);
+
     let events = bench.history(4).unwrap();
     let deleted = &events[0].events[0];
     assert_eq!(deleted.kind, EventKind::Delete);
@@ -119,7 +131,9 @@ fn a_tombstone_at_the_compacted_revision_is_still_watched() {
     bench.put("k", "1").unwrap();
     bench.ask(delete(KeyRange::key(bytes("k")))).unwrap();
     bench.put("other", "").unwrap();
+
     assert_eq!(bench.ask(compact(3)), Ok(CommandResponse::Done));
+
     for collected in [false, true] {
         let changes = bench.history(3).unwrap();
         assert_eq!(changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [3, 4]);
@@ -129,9 +143,11 @@ fn a_tombstone_at_the_compacted_revision_is_still_watched() {
             "what was before is compacted; collected: {collected}"
         );
         assert_eq!(bench.get("k", 3), None);
+
         assert_eq!(bench.history(2), Err(Rejection::Compacted { requested: 2, compacted: 3 }));
         let below = RangeRequest::new(KeyRange::all()).at_revision(2);
         assert_eq!(bench.range(&below), Err(Rejection::Compacted { requested: 2, compacted: 3 }));
+
         bench.collect_all();
     }
 }
@@ -147,7 +163,8 @@ fn the_bounds_of_compaction() {
     assert_eq!(bench.ask(compact(2)), Err(Rejection::FutureRevision { requested: 2, current: 1 }));
     assert_eq!(bench.ask(compact(1)), Ok(CommandResponse::Done));
     bench.reopen();
-    assert_eq!((bench.machine.compacted(), bench.machine.revision()), (1, 1));
+    assert_eq!(bench.machine.compacted(), 1);
+    assert_eq!(bench.machine.revision(), 1);
 }
 
 #[test]
@@ -181,9 +198,11 @@ fn ignored_fields_must_exist_and_not_be_set() {
     assert_eq!(bench.ask(Command::Put(both)), Err(Rejection::LeaseProvided));
     let prev = bench.ask(Command::Put(PutRequest { prev_kv: true, ..value })).unwrap();
     let CommandResponse::Put(PutResponse { prev: Some(prev) }) = prev else { panic!("{prev:?}") };
-    assert_eq!((prev.value, prev.version), (bytes("kept"), 1));
+    assert_eq!(prev.value, bytes("kept"));
+    assert_eq!(prev.version, 1);
     let kv = bench.get("k", 0).unwrap();
-    assert_eq!((kv.value, kv.version), (bytes("kept"), 2));
+    assert_eq!(kv.value, bytes("kept"));
+    assert_eq!(kv.version, 2);
 }
 
 #[test]
@@ -239,6 +258,7 @@ fn a_revision_below_zero_inside_a_transaction_is_an_old_one() {
     let mut bench = Bench::new();
     bench.put("k", "").unwrap();
     bench.put("k", "").unwrap();
+
     let check = |bench: &mut Bench, revision, compacted: Option<Revision>| {
         let old = RangeRequest::new(KeyRange::all()).at_revision(revision);
         assert!(bench.range(&old).is_ok());
@@ -246,15 +266,19 @@ fn a_revision_below_zero_inside_a_transaction_is_an_old_one() {
             Some(compacted) => Err(Rejection::Compacted { requested: revision, compacted }),
             None => Ok(()),
         };
+
         let reads = txn(vec![], vec![TxnOp::Range(old.clone())], vec![]);
         let read =
             bench.view(|view| read::txn_read_only(view, &reads, usize::MAX).unwrap().map(drop));
         assert_eq!(read, expect());
+
         let writes = txn(vec![], vec![op(put("k", "")), TxnOp::Range(old)], vec![]);
         assert_eq!(bench.ask(Command::Txn(writes)).map(drop), expect());
     };
+
     check(&mut bench, -1, None);
     check(&mut bench, -2, Some(-1));
+
     bench.ask(compact(2)).unwrap();
     check(&mut bench, -1, Some(2));
     check(&mut bench, 0, None);
@@ -268,6 +292,7 @@ fn one_path_changes_a_key_at_most_once() {
     let both = |then: Vec<TxnOp>, otherwise: Vec<TxnOp>| TxnOp::Txn(txn(vec![], then, otherwise));
     let then = |ops: Vec<TxnOp>| both(ops, vec![]);
     let end_before_key = || op(delete(KeyRange::span(bytes("z"), bytes("a"))));
+
     let cases: Vec<(&str, Vec<TxnOp>, bool)> = vec![
         ("two keys", vec![p("a"), p("b")], true),
         ("put twice", vec![p("a"), p("a")], false),
@@ -298,16 +323,18 @@ fn one_path_changes_a_key_at_most_once() {
         ("either branch against its side", vec![both(vec![], vec![p("a")]), p("a")], false),
         ("deep down", vec![then(vec![then(vec![p("a")])]), d("a")], false),
     ];
+
     for (name, ops, fine) in cases {
         for request in [txn(vec![], ops.clone(), vec![]), txn(vec![], vec![], ops)] {
             let expect = if fine { Ok(()) } else { Err("twice") };
-            let found = validate(&Command::Txn(request)).map_err(|rejection| match rejection {
+            let result = validate(&Command::Txn(request)).map_err(|rejection| match rejection {
                 Rejection::DuplicateKey { .. } => "twice",
                 other => panic!("{name}: {other}"),
             });
-            assert_eq!(found, expect, "{name}");
+            assert_eq!(result, expect, "{name}");
         }
     }
+
     // The two branches of the outer transaction are also independent.
     assert_eq!(validate(&Command::Txn(txn(vec![], vec![p("a")], vec![d("a")]))), Ok(()));
 }
@@ -316,6 +343,7 @@ fn one_path_changes_a_key_at_most_once() {
 fn a_range_whose_end_is_not_after_its_key_is_empty() {
     let mut bench = Bench::new();
     bench.put("m", "").unwrap();
+
     for (key, end) in [("z", "a"), ("m", "m")] {
         let range = KeyRange::span(bytes(key), bytes(end));
         let request = RangeRequest::new(range.clone());
@@ -327,6 +355,7 @@ fn a_range_whose_end_is_not_after_its_key_is_empty() {
         let none = DeleteResponse { deleted: 0, prevs: vec![] };
         assert_eq!(bench.ask(delete(range)), Ok(CommandResponse::Delete(none)));
     }
+
     let negative = RangeRequest { range: KeyRange::all(), limit: -1, ..Default::default() };
     assert_eq!(
         bench.range(&negative).map(|found| found.kvs.len()),
@@ -338,6 +367,7 @@ fn a_range_whose_end_is_not_after_its_key_is_empty() {
 #[test]
 fn leases_end_with_their_keys_in_order() {
     let mut bench = Bench::new();
+
     let granted = bench.run(Command::LeaseGrant { id: 1, ttl: -3 });
     assert_eq!(
         granted.outcomes[0].result,
@@ -345,21 +375,25 @@ fn leases_end_with_their_keys_in_order() {
         "raised to the smallest"
     );
     assert_eq!(granted.leases, [LeaseChange::Granted { id: 1, ttl: 2, node: None }]);
+
     bench.run(Command::LeaseGrant { id: 2, ttl: 9 });
     bench.run(Command::LeaseGrant { id: 3, ttl: 9 });
     assert_eq!(
         bench.ask(Command::LeaseGrant { id: 3, ttl: 9 }),
         Err(Rejection::LeaseExists { id: 3 })
     );
+
     for (key, lease) in [("c", 1), ("a", 1), ("b", 3)] {
         bench.ask(put_leased(key, lease)).unwrap();
     }
     let before = bench.machine.revision();
+
     let stale = bench.run(Command::LeaseExpire { ids: vec![1], term: 9 });
     assert_eq!(stale.outcomes[0].result, Err(Rejection::StaleLeader { decided: 9, applied: 1 }));
     assert!(stale.leases.is_empty() && bench.machine.revision() == before);
+
     let applied = bench.run(Command::LeaseExpire { ids: vec![1, 8, 2, 3, 1], term: 1 });
-    let made: Vec<(Revision, Vec<Bytes>)> = applied
+    let revisions: Vec<(Revision, Vec<Bytes>)> = applied
         .changes
         .iter()
         .map(|change| {
@@ -367,7 +401,8 @@ fn leases_end_with_their_keys_in_order() {
         })
         .collect();
     let expected = vec![(before + 1, vec![bytes("a"), bytes("c")]), (before + 2, vec![bytes("b")])];
-    assert_eq!(made, expected, "a revision for each lease with keys, none for others");
+    assert_eq!(revisions, expected, "a revision for each lease with keys, none for others");
+
     let ended = |id| LeaseChange::Ended { id };
     assert_eq!(applied.leases, [ended(1), ended(2), ended(3)]);
 }
@@ -384,18 +419,22 @@ fn a_retried_request_is_not_executed_again() {
         };
         Command::Put(request)
     };
+
     bench.put("k", "0").unwrap();
     let first = bench.ask_with_key(9, 1, with_prev("1"));
     let revision = bench.machine.revision();
+
     bench.reopen();
     assert_eq!(bench.ask_with_key(9, 1, with_prev("1")), first);
     assert_eq!(bench.machine.revision(), revision);
+
     // Rejections are stored too: a request that was reported as rejected must not be executed
     // later.
     let rejected = bench.ask_with_key(9, 2, put_leased("k", 5));
     assert_eq!(rejected, Err(Rejection::LeaseNotFound { id: 5 }));
     bench.ask(Command::LeaseGrant { id: 5, ttl: 9 }).unwrap();
     assert_eq!(bench.ask_with_key(9, 2, put_leased("k", 5)), rejected);
+
     assert_eq!(
         bench.ask_with_key(9, 1, with_prev("1")),
         Err(Rejection::RequestSuperseded { seq: 1, newest: 2 })
@@ -404,6 +443,7 @@ fn a_retried_request_is_not_executed_again() {
         bench.ask_with_key(8, 1, with_prev("1")).is_ok(),
         "another client's numbers are its own"
     );
+
     // This also applies within one batch.
     let command = with_key(IdempotencyKey { client: 7, seq: 1 }, with_prev("x"));
     let applied = bench.entries(&[vec![command.clone()], vec![command]]);
@@ -439,6 +479,7 @@ fn a_removed_member_id_is_never_reused() {
         voters: voters.iter().copied().map(NodeId).collect(),
         learners: learners.iter().copied().map(NodeId).collect(),
     };
+
     let mut change = |change: ConfChange, after: ConfState| {
         let applied =
             bench.payload(CommittedPayload::Config { change, request, after: after.clone() });
@@ -453,6 +494,7 @@ fn a_removed_member_id_is_never_reused() {
             other => panic!("{other:?}"),
         }
     };
+
     use MemberRole::{Learner, Voter};
     let added = change(ConfChange::AddLearner(record(8, "two")), conf(&[7], &[8]));
     assert_eq!(added, [(7, Voter), (8, Learner)]);
@@ -461,7 +503,9 @@ fn a_removed_member_id_is_never_reused() {
         [(7, Voter), (8, Voter)]
     );
     assert_eq!(change(ConfChange::Remove(VOTER), conf(&[8], &[])), [(8, Voter)]);
+
     assert!(bench.view(|view| read::removed(view, VOTER)).unwrap());
+
     let admit = |change: ConfChange| bench.view(|view| read::admit_change(view, &change)).unwrap();
     assert!(matches!(
         admit(ConfChange::AddLearner(record(7, "x"))),
@@ -477,11 +521,14 @@ fn a_removed_member_id_is_never_reused() {
         admit(ConfChange::Promote(NodeId(5))),
         Err(Rejection::MemberNotFound { id: NodeId(5) })
     );
+
     let unknown = Command::MemberUpdate(record(7, "x"));
     assert_eq!(bench.ask(unknown), Err(Rejection::MemberNotFound { id: NodeId(7) }));
+
     assert!(bench.ask(Command::MemberUpdate(record(8, "renamed"))).is_ok());
     let members = bench.view(read::members).unwrap();
-    assert_eq!((members.len(), members[0].record.name.as_str()), (1, "renamed"));
+    assert_eq!(members.len(), 1);
+    assert_eq!(members[0].record.name.as_str(), "renamed");
 }
 
 #[test]
@@ -492,6 +539,7 @@ fn members_can_exchange_their_addresses() {
     let after = ConfState { voters: vec![one.id], learners: vec![two.id] };
     let change = ConfChange::AddLearner(two.clone());
     bench.configure(change, after);
+
     // An operator can't record an address twice, but moved members announce theirs one by one.
     let moved = [
         MemberRecord { addr: two.addr.clone(), ..one.clone() },
@@ -499,11 +547,13 @@ fn members_can_exchange_their_addresses() {
     ];
     let admitted = bench.view(|view| read::admit_update(view, &moved[0])).unwrap();
     assert!(matches!(admitted, Err(Rejection::MemberConflict { .. })), "{admitted:?}");
+
     for record in &moved {
         bench.ask(Command::MemberUpdate(record.clone())).unwrap();
     }
     let members = bench.view(read::members).unwrap();
     assert_eq!(members.into_iter().map(|member| member.record).collect::<Vec<_>>(), moved);
+
     let renamed = bench.ask(Command::MemberUpdate(MemberRecord { name: one.name, ..two }));
     assert!(matches!(renamed, Err(Rejection::MemberConflict { .. })), "{renamed:?}");
 }
@@ -537,12 +587,15 @@ fn compaction_removes_versions_in_bounded_steps() {
         let all: Vec<_> = (0..keys).map(|at| put(&format!("{at:06}"), "v")).collect();
         bench.entries(&[all]);
     }
+
     // Creates one revision with more changes than one step may remove.
     bench.ask(Command::Delete(DeleteRequest::new(KeyRange::all()))).unwrap();
     assert_eq!(bench.records(Table::Past), 2 * keys as usize);
     assert!(!bench.machine.collect().unwrap(), "nothing is compacted yet");
+
     bench.ask(compact(bench.machine.revision())).unwrap();
     let hash = bench.hash();
+
     let mut before = bench.records(Table::Past);
     let mut steps = 0;
     while bench.machine.collect().unwrap() {
@@ -552,27 +605,31 @@ fn compaction_removes_versions_in_bounded_steps() {
         steps += 1;
         bench.reopen();
     }
+
     assert!(steps >= 5, "{steps}");
-    assert_eq!((bench.records(Table::Past), bench.hash()), (0, hash));
+    assert_eq!(bench.records(Table::Past), 0);
+    assert_eq!(bench.hash(), hash);
     assert_eq!(bench.history(bench.machine.revision()).unwrap()[0].events.len(), keys as usize);
 }
 
 #[test]
 fn keys_with_many_versions_are_read_at_each_revision() {
     let mut bench = Bench::new();
+
     for at in 0..120 {
         // Long sequences of versions of one key, with more versions than are skipped one by one.
         let key = ["a", "a\0", "b", "c"][at / 10 % 4];
         bench.put(key, &format!("{at}")).unwrap();
     }
     bench.ask(delete(KeyRange::key(bytes("b")))).unwrap();
+
     for revision in 1..=bench.machine.revision() {
         let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
-        let found = bench.range(&request).unwrap().kvs;
+        let kvs = bench.range(&request).unwrap().kvs;
         let one_by_one =
             ["a", "a\0", "b", "c"].into_iter().filter_map(|key| bench.get(key, revision));
-        assert_eq!(found, one_by_one.collect::<Vec<_>>(), "at {revision}");
-        let newest = found.iter().map(|kv| kv.mod_revision).max();
+        assert_eq!(kvs, one_by_one.collect::<Vec<_>>(), "at {revision}");
+        let newest = kvs.iter().map(|kv| kv.mod_revision).max();
         assert!(
             newest == Some(revision) || revision == 1 || revision == 122,
             "at {revision}: {newest:?}"
@@ -595,7 +652,8 @@ fn history_comes_in_whole_revisions() {
     assert_eq!(Vec::from_iter(two_revisions.iter().map(|change| change.revision)), [3, 4]);
     assert!(page(0, 99, usize::MAX).iter().all(|change| change.events.len() == 2));
     assert_eq!(page(5, 7, usize::MAX).len(), 3);
-    assert_eq!((page(12, 99, 9), page(7, 5, 9)), (vec![], vec![]));
+    assert_eq!(page(12, 99, 9), vec![]);
+    assert_eq!(page(7, 5, 9), vec![]);
 }
 
 #[test]
@@ -617,26 +675,31 @@ fn a_read_only_transaction_needs_no_entry() {
 #[test]
 fn opening_an_invalid_store_fails() {
     assert!(StateMachine::open(MemoryStore::new()).unwrap().is_none());
+
     let bench = Bench::new();
     let store = bench.machine.store().clone();
     store.crash(0);
+
     let machine = StateMachine::open(store.clone()).unwrap().expect("creation was flushed");
-    assert_eq!(
-        (machine.applied().index, machine.applied().term, machine.cluster()),
-        (1, 1, ClusterId(99))
-    );
+    assert_eq!(machine.applied().index, 1);
+    assert_eq!(machine.applied().term, 1);
+    assert_eq!(machine.cluster(), ClusterId(99));
+
     let set = |key: &'static [u8], value: Option<Bytes>| {
         store
             .write(StateBatch { writes: vec![(Table::Meta, Bytes::from_static(key), value)] })
             .unwrap();
     };
+
     set(format::meta::REVISION, None);
     let damaged = StateMachine::open(store.clone()).unwrap_err();
     assert!(damaged.why.contains("\"revision\" is missing"), "{damaged}");
+
     set(format::meta::CLUSTER_VERSION, Some((cluster_version::NEWEST + 1).to_bytes()));
     let newer = StateMachine::open(store.clone()).unwrap_err();
     let versions = format!("versions {} to {}", cluster_version::OLDEST, cluster_version::NEWEST);
     assert!(newer.why.contains(&versions) && newer.next.contains("the newer raft-kv"), "{newer}");
+
     set(format::meta::CLUSTER_VERSION, Some((cluster_version::OLDEST - 1).to_bytes()));
     let older = StateMachine::open(store).unwrap_err();
     assert!(older.next.contains("an intermediate release"), "{older}");

@@ -88,6 +88,7 @@ fn imported_fences_are_closed() {
     let open = KeyValue { value: fence(false), ..version("_rk/f/scheduler", "", 5, 0) };
     let bench = imported_with(true, |import| import.put(open)).unwrap();
     let closed = bench.get("_rk/f/scheduler", 0).unwrap();
-    assert_eq!((closed.value, closed.mod_revision), (fence(true), LAST + 1));
+    assert_eq!(closed.value, fence(true));
+    assert_eq!(closed.mod_revision, LAST + 1);
     assert_eq!(bench.view(read::usage), bench.view(read::recount));
 }

@@ -65,9 +65,11 @@ fn every_kind_of_author_is_recorded() {
     let mut bench = Bench::new();
     let client = CertifiedNode::new(NodeId(8), Role::Client, "deploy", RootDigest([1; 32]));
     let record = (Table::Trust, crate::trust::node_key(client.id), Some(client.to_bytes()));
+
     bench.machine.store().write(StateBatch { writes: vec![record] }).unwrap();
     let from_client = |command: Proposal| from_node(client.id, command);
     let note = Annotation::default;
+
     let commands = [
         Command::LeaseGrant { id: 1, ttl: 10 }.into(),
         put_leased("a", 1).into(),
@@ -81,9 +83,11 @@ fn every_kind_of_author_is_recorded() {
         Command::LeaseExpire { ids: vec![1], term: 1 }.into(),
     ];
     apply(&mut bench, commands);
+
     // The name stays after the node is gone.
     let removal = (Table::Trust, crate::trust::node_key(client.id), None);
     bench.machine.store().write(StateBatch { writes: vec![removal] }).unwrap();
+
     let found: Vec<_> = authors(&bench, KeyRange::all())
         .iter()
         .map(|author| format!("{author}|{}", author.reason))
@@ -155,7 +159,8 @@ fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
     let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
     kept.sort();
     assert_eq!(kept, ["_rk/t/1", "a"]);
-    assert_eq!((preview.keys, bench.ask(undo(5))), (1, Ok(CommandResponse::Undone { keys: 1 })));
+    assert_eq!(preview.keys, 1);
+    assert_eq!(bench.ask(undo(5)), Ok(CommandResponse::Undone { keys: 1 }));
     assert_eq!(["a", "b", "_rk/t/1"].map(|key| bench.get(key, 0).is_some()), [false, true, false]);
     let nothing = bench.ask(undo_key(5, "a")).unwrap_err();
     assert!(nothing.to_string().contains("1 key with a lease"), "{nothing}");
@@ -213,21 +218,25 @@ fn an_undo_needs_permission_for_its_range() {
 #[test]
 fn a_time_before_a_restore_or_recovery_is_rejected() {
     let now = from_millis(4_000_000_000_000);
+
     let restore = |bench: &mut Bench| {
         let mut plan = super::restore::plan(false);
         plan.node.issued = now;
         StateMachine::restore(bench.machine.store(), &plan).unwrap().unwrap();
         bench.machine = StateMachine::open(bench.machine.store().clone()).unwrap().unwrap();
     };
+
     let recover = |bench: &mut Bench| {
         let mut epoch = super::epoch::new_epoch(bench, bench.machine.revision());
         epoch.node.issued = now;
         bench.machine.begin_epoch(&epoch).unwrap();
     };
+
     for discard in [&restore as &dyn Fn(&mut Bench), &recover] {
         let mut bench = Bench::new();
         bench.put("k", "v").unwrap();
         discard(&mut bench);
+
         let since = |at| diff(&bench, DiffRequest::new(Moment::Time { at }, Moment::Now));
         assert_eq!(since(now), Ok(Vec::new()));
         let rejection = since(from_millis(to_millis(now) - 1)).unwrap_err();
@@ -340,6 +349,7 @@ impl Model {
         let revision = request.revision;
         let (.., keys) = self.revisions.get(&revision).filter(|_| revision > compacted)?;
         let keys: Vec<_> = keys.iter().filter(|key| request.range.contains(key)).collect();
+
         let mut state = self.states.get(&now).filter(|_| !keys.is_empty())?.clone();
         for key in keys {
             let [before, after, current] =
@@ -355,6 +365,7 @@ impl Model {
                 None => state.remove(key),
             };
         }
+
         Some(state)
     }
 
@@ -366,7 +377,8 @@ impl Model {
         }
         if let Some(by) = &change.by {
             let (user, time, keys) = &self.revisions[&change.revision];
-            assert_eq!((&by.author.user, to_millis(by.time)), (user, *time), "{change:?}");
+            assert_eq!(&by.author.user, user, "{change:?}");
+            assert_eq!(to_millis(by.time), *time, "{change:?}");
             assert!(keys.contains(&change.key), "{change:?}");
         }
     }
@@ -386,15 +398,17 @@ impl Model {
                 );
             }
         }
+
         let found = changes(bench, request);
         assert!(found.is_sorted_by_key(|change| -change.revision));
         for change in &found {
             assert!(change.by.is_some());
             self.check_change(change, change.revision - 1, change.revision);
         }
-        let found: Vec<_> =
+
+        let changes: Vec<_> =
             found.into_iter().filter(|it| !it.compacted).map(|it| (it.revision, it.key)).collect();
-        assert_eq!(found, expected);
+        assert_eq!(changes, expected);
     }
 
     /// `has_authors`: whether a point or the history has kept every revision after `from`.
@@ -412,6 +426,7 @@ impl Model {
             Vec::from_iter(found.iter().map(|it| it.key.clone())),
             Vec::from_iter(differing)
         );
+
         for change in &found {
             self.check_change(change, from, to);
             if has_authors {
@@ -433,12 +448,14 @@ impl Model {
         let time = |revision| {
             self.revisions.range(..=revision).next_back().map_or(0, |(_, (_, time, _))| *time)
         };
+
         for range in [KeyRange::all(), KeyRange::span(key(1), key(3)), KeyRange::key(key(0))] {
             let request = HistoryRequest::new(range);
             self.check_history(bench, request.clone().limit(3));
             self.check_history(bench, request.clone().by("u1").limit(1));
             self.check_history(bench, request.since(from_millis(time(current) - 25)));
         }
+
         for from in [oldest, (oldest + current) / 2] {
             self.check_diff(bench, [Moment::Revision(from), Moment::Now], (from, current), true);
             self.check_diff(bench, [Moment::Now, Moment::Revision(from)], (current, from), true);
@@ -450,6 +467,7 @@ impl Model {
                 true,
             );
         }
+
         let points = bench.view(read::points).unwrap();
         for (one, other) in points.iter().zip(points.iter().cycle().skip(1)) {
             let [start, end] = [one, other].map(|point| Moment::Point(point.name.clone()));
@@ -466,6 +484,7 @@ impl Model {
             }
             self.check_diff(bench, [start, end], (one.revision, other.revision), is_collected);
         }
+
         if is_collected {
             // One record for each key and period, and those of the segments.
             let records = bench.records(Table::Changed);
@@ -502,6 +521,7 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
     let (mut bench, mut model) =
         (Bench::with_machine(machine.with_steps(2), term), Model::default());
     model.states.insert(1, Values::new());
+
     for (actions, collects) in entries {
         let (mut now, mut compacted) = (bench.machine.revision(), bench.machine.compacted());
         let mut commands: Vec<_> = actions
@@ -511,14 +531,17 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
         if let Some(alone) = commands.iter().position(|(command, _)| command.must_apply_alone()) {
             commands = vec![commands.swap_remove(alone)];
         }
+
         let as_user = |(command, user): &(Command, String)| {
             annotated(Annotation { user: user.clone(), ..Annotation::default() }, command.clone())
         };
         let outcomes = apply(&mut bench, commands.iter().map(as_user)).outcomes;
         let time = 10 * bench.machine.applied().index as i64;
+
         for ((command, user), outcome) in commands.into_iter().zip(outcomes) {
             let mut state = model.states[&now].clone();
             let mut keys = Vec::new();
+
             match (&command, &outcome.result) {
                 (Command::Put(put), _) => {
                     state.insert(put.key.clone(), put.value.clone());
@@ -554,9 +577,11 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
             }
             assert_eq!(outcome.revision, now, "{command:?}");
         }
+
         if *collects {
             bench.collect_all();
         }
+
         model.check(&bench, *collects);
     }
 }

@@ -68,10 +68,13 @@ fn no_batch_has_all_keys_and_readers_see_all_or_none() {
 
         let bounds = Some((key(0), key(KEYS - 1)));
         let large = LargeRevision { revision: before + 1, puts: 0, deletes: KEYS as u64, bounds };
-        assert_eq!((output.large, output.changes), (vec![large], Vec::new()));
-        assert_eq!((count(&bench), bench.machine.usage().keys), (0, 1));
+        assert_eq!(output.large, vec![large]);
+        assert_eq!(output.changes, Vec::new());
+        assert_eq!(count(&bench), 0);
+        assert_eq!(bench.machine.usage().keys, 1);
         let history = bench.history(before + 1).unwrap();
-        assert_eq!((history.len(), history[0].events.len()), (1, KEYS));
+        assert_eq!(history.len(), 1);
+        assert_eq!(history[0].events.len(), KEYS);
     }
 }
 

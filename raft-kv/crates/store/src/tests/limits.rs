@@ -13,7 +13,8 @@ fn rejected(bench: &mut Bench, command: Command, expect: impl Fn(&Rejection) -> 
     assert!(expect(&admitted), "{admitted:?}");
     let (keys, revision) = (bench.hash() >> 32, bench.machine.revision());
     assert_eq!(bench.ask(command), Err(admitted));
-    assert_eq!((bench.hash() >> 32, bench.machine.revision()), (keys, revision));
+    assert_eq!(bench.hash() >> 32, keys);
+    assert_eq!(bench.machine.revision(), revision);
 }
 
 fn accepted(bench: &mut Bench, command: Command) {
@@ -59,6 +60,7 @@ fn operations_and_depth() {
         txn(vec![TxnOp::get("a"); MAX_STORE_TXN_OPS + 1]),
         |why| matches!(why, Rejection::TooManyOps { list, len: 32769, max: 32768 } if list == "success"),
     );
+
     // A nested transaction may only have as many operations as its parent left over.
     let inner = |len| TxnOp::Txn(Txn { failure: vec![TxnOp::get("a"); len], ..Default::default() });
     accepted(bench, txn(vec![inner(MAX_STORE_TXN_OPS - 1)]));
@@ -67,10 +69,12 @@ fn operations_and_depth() {
         txn(vec![inner(MAX_STORE_TXN_OPS)]),
         |why| matches!(why, Rejection::TooManyOps { list, max: 32767, .. } if list == "failure"),
     );
+
     accepted(bench, Command::Txn(nested(MAX_TXN_DEPTH)));
     rejected(bench, Command::Txn(nested(MAX_TXN_DEPTH + 1)), |why| {
         matches!(why, Rejection::NestedTooDeep { .. })
     });
+
     // The deepest allowed transaction can also be encoded and decoded.
     let deepest = Command::Txn(nested(MAX_TXN_DEPTH));
     let proposal = Proposal::from(deepest);
@@ -129,16 +133,20 @@ fn replaced_values() {
 fn leases_tokens_and_members() {
     let bench = &mut Bench::new();
     let out = |why: &Rejection| matches!(why, Rejection::LeaseOutOfBounds { .. });
+
     accepted(bench, Command::LeaseGrant { id: 1, ttl: MAX_LEASE_TTL });
     rejected(bench, Command::LeaseGrant { id: 2, ttl: MAX_LEASE_TTL + 1 }, out);
     rejected(bench, Command::LeaseGrant { id: 0, ttl: 9 }, out);
+
     // As in etcd, clients may choose any other ID, and a short time to live.
     accepted(bench, Command::LeaseGrant { id: -5, ttl: 9 });
     accepted(bench, Command::LeaseGrant { id: i64::MIN, ttl: -9 });
+
     let ids = |len: usize| Command::LeaseExpire { ids: vec![5; len], term: 1 };
     accepted(bench, ids(MAX_LEASES_PER_EXPIRY));
     let invalid = |why: &Rejection| matches!(why, Rejection::Invalid { .. });
     rejected(bench, ids(MAX_LEASES_PER_EXPIRY + 1), invalid);
+
     let token = |id: String, secret: String| {
         let token = TokenRecord { secret: SealedSecret(secret.into()), ..token(Role::Client) };
         Command::Trust(TrustChange::TokenCreate { id, token, now: 5 })
@@ -147,6 +155,7 @@ fn leases_tokens_and_members() {
     rejected(bench, token("i".repeat(MAX_NAME_BYTES + 1), "s".into()), invalid);
     rejected(bench, token("i".into(), "s".repeat(MAX_SECRET_BYTES + 1)), invalid);
     rejected(bench, token(String::new(), "s".into()), invalid);
+
     let record = |name: &str, addr: &str| {
         Command::MemberUpdate(MemberRecord { addr: addr.into(), ..member(VOTER, name) })
     };
@@ -162,24 +171,31 @@ fn large_responses_are_rejected() {
     let mut bench = Bench::new();
     let keys = MAX_DELETE_BYTES / MAX_VALUE_BYTES + 2;
     let value = Bytes::from(vec![1; MAX_VALUE_BYTES]);
+
     for at in 0..keys {
         let key = bytes(&format!("{at:04}"));
         bench
             .ask(Command::Put(PutRequest { key, value: value.clone(), ..Default::default() }))
             .unwrap();
     }
+
     let all = RangeRequest::new(KeyRange::all());
     let too_large = |result: Result<RangeResponse, Rejection>| {
         matches!(result, Err(Rejection::ResponseTooLarge { .. }))
     };
     assert!(too_large(bench.range(&all)));
+
     let backwards = RangeRequest { sort_order: SortOrder::Descend, ..all.clone() };
     assert!(too_large(bench.range(&backwards)));
+
     // A page, a range of keys without values and a count are small, even if all keys must be
     // examined for the order.
     let page = bench.range(&RangeRequest { limit: 2, ..backwards }).unwrap();
-    assert_eq!((page.kvs.len(), page.more, page.count), (2, true, keys as i64));
+    assert_eq!(page.kvs.len(), 2);
+    assert!(page.more);
+    assert_eq!(page.count, keys as i64);
     assert_eq!(page.kvs[0].key, bytes(&format!("{:04}", keys - 1)));
+
     assert_eq!(
         bench.range(&RangeRequest { keys_only: true, ..all.clone() }).unwrap().kvs.len(),
         keys
@@ -188,6 +204,7 @@ fn large_responses_are_rejected() {
         bench.range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count,
         keys as i64
     );
+
     // A transaction with such a read is rejected before it is proposed. If the keys were added
     // since then, it is executed, because other members do not read the range.
     let put = TxnOp::put("0000", "");
@@ -195,12 +212,15 @@ fn large_responses_are_rejected() {
     assert!(
         bench.view(|view| read::check_cost(view, &Caller::Internal, &writes)).unwrap().is_err()
     );
+
     let before = bench.machine.revision();
     assert_eq!(bench.ask(writes), Ok(CommandResponse::TooLarge));
     assert_eq!(bench.machine.revision(), before + 1);
+
     // A delete that would return too much changes nothing.
     assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::ResponseTooLarge { .. })));
     assert_eq!(bench.machine.revision(), before + 1);
+
     let silent = Command::Delete(DeleteRequest::new(KeyRange::all()));
     assert_eq!(
         bench.ask(silent),
@@ -213,10 +233,12 @@ fn large_responses_are_rejected() {
 fn a_delete_in_one_batch_is_limited_in_size() {
     let bench = &mut Bench::new();
     let most = MAX_DELETE_BYTES / Footprint::Change.of(6, 0);
+
     let ops = |from: usize, to: usize| {
         let op = |at: usize| TxnOp::put(bytes(&format!("{at:06}")), "");
         txn((from..to).map(op).collect())
     };
+
     let mut at = 0;
     while at <= most {
         let entries: Vec<_> = (at..=most)
@@ -227,6 +249,7 @@ fn a_delete_in_one_batch_is_limited_in_size() {
         at += entries.len() * MAX_TXN_OPS;
         assert!(bench.entries(&entries).outcomes.iter().all(|outcome| outcome.result.is_ok()));
     }
+
     let revision = bench.machine.revision();
     let all = || delete(KeyRange::all());
     for command in [all(), txn(vec![TxnOp::Delete(DeleteRequest::new(KeyRange::all()))])] {
@@ -237,6 +260,7 @@ fn a_delete_in_one_batch_is_limited_in_size() {
         );
     }
     assert_eq!(bench.machine.revision(), revision);
+
     bench.ask(delete(KeyRange::key(bytes("000000")))).unwrap();
     let Ok(CommandResponse::Delete(deleted)) = bench.ask(all()) else {
         panic!("it is at the bound")
@@ -285,10 +309,12 @@ fn a_lease_tracks_the_size_of_its_keys() {
     ];
     for (at, (command, first, second)) in steps.into_iter().enumerate() {
         let _ = bench.ask(command);
-        assert_eq!((held(bench, 1), held(bench, 2)), (first, second), "step {at}");
+        assert_eq!(held(bench, 1), first, "step {at}");
+        assert_eq!(held(bench, 2), second, "step {at}");
     }
     bench.ask(Command::LeaseRevoke { id: 2 }).unwrap();
-    assert_eq!((bench.get("b", 0), held(bench, 1)), (None, key(1)));
+    assert_eq!(bench.get("b", 0), None);
+    assert_eq!(held(bench, 1), key(1));
 }
 
 /// Of several large leases that expire together, one ends in each entry. Small ones do not wait.
@@ -311,14 +337,14 @@ fn an_expiry_is_limited_in_size() {
     bench.ask(on(3, 0, &Bytes::new())).unwrap();
 
     let expire = |ids: Vec<LeaseId>| Command::LeaseExpire { ids, term: 1 };
-    let ended = |applied: ApplyOutput| -> Vec<LeaseId> {
+    let ended_leases = |applied: ApplyOutput| -> Vec<LeaseId> {
         let id = |change: LeaseChange| match change {
             LeaseChange::Ended { id } => id,
             other => panic!("{other:?}"),
         };
         applied.leases.into_iter().map(id).collect()
     };
-    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [3, 1]);
-    assert_eq!(ended(bench.run(expire(vec![1, 2, 3]))), [2]);
+    assert_eq!(ended_leases(bench.run(expire(vec![1, 2, 3]))), [3, 1]);
+    assert_eq!(ended_leases(bench.run(expire(vec![1, 2, 3]))), [2]);
     assert_eq!(bench.machine.usage().keys, 0);
 }

@@ -69,27 +69,30 @@ impl Model {
             Command::Put(request) => {
                 valid_put(request)?;
                 self.check_put(request)?;
+
                 let mut making = self.making();
-                let answer = making.put(request);
+                let response = making.put(request);
                 self.made(making);
-                Ok(CommandResponse::Put(answer))
+                Ok(CommandResponse::Put(response))
             }
             Command::Delete(request) => {
                 valid_range(&request.range)?;
+
                 let mut making = self.making();
-                let answer = making.delete(request);
+                let response = making.delete(request);
                 self.made(making);
-                Ok(CommandResponse::Delete(answer))
+                Ok(CommandResponse::Delete(response))
             }
             Command::Txn(request) => {
                 valid_txn(request, MAX_STORE_TXN_OPS, 1)?;
                 check_twice(request)?;
                 let before = self.newest().clone();
+
                 self.check_path(&before, request)?;
                 let mut making = self.making();
-                let answer = self.run(&before, &mut making, request);
+                let response = self.run(&before, &mut making, request);
                 self.made(making);
-                Ok(CommandResponse::Txn(answer))
+                Ok(CommandResponse::Txn(response))
             }
             Command::Compact { revision } => {
                 if *revision <= self.compacted {
@@ -104,6 +107,7 @@ impl Model {
                         current: self.revision(),
                     });
                 }
+
                 self.compacted = *revision;
                 Ok(CommandResponse::Done)
             }
@@ -124,6 +128,7 @@ impl Model {
                 if self.leases.contains_key(id) {
                     return Err(Rejection::LeaseExists { id: *id });
                 }
+
                 let ttl = if *ttl < MIN_LEASE_TTL { MIN_LEASE_TTL } else { *ttl };
                 self.leases.insert(*id, ttl);
                 Ok(CommandResponse::Lease { id: *id, ttl })
@@ -237,6 +242,7 @@ impl Model {
     fn run(&self, before: &State, making: &mut PendingRevision, request: &Txn) -> TxnResponse {
         let succeeded = request.compares.iter().all(|compare| holds(before, compare));
         let ops = if succeeded { &request.success } else { &request.failure };
+
         let mut responses = Vec::new();
         for op in ops {
             responses.push(match op {
@@ -253,6 +259,7 @@ impl Model {
                 TxnOp::Txn(request) => TxnOpResponse::Txn(self.run(before, making, request)),
             });
         }
+
         TxnResponse { succeeded, responses }
     }
 
@@ -312,13 +319,13 @@ impl PendingRevision {
 }
 
 fn holds(state: &State, compare: &Compare) -> bool {
-    let found: Vec<&KeyValue> =
+    let expected_kvs: Vec<&KeyValue> =
         state.values().filter(|kv| compare.range.contains(&kv.key)).collect();
     let zero = KeyValue::default();
-    if found.is_empty() {
+    if expected_kvs.is_empty() {
         return !matches!(compare.target, CompareTarget::Value(_)) && one_holds(&zero, compare);
     }
-    found.into_iter().all(|kv| one_holds(kv, compare))
+    expected_kvs.into_iter().all(|kv| one_holds(kv, compare))
 }
 
 fn one_holds(kv: &KeyValue, compare: &Compare) -> bool {
@@ -346,6 +353,7 @@ fn range(state: &State, request: &RangeRequest) -> RangeResponse {
     if request.count_only {
         return RangeResponse { count, ..Default::default() };
     }
+
     let mut kvs: Vec<KeyValue> = all
         .into_iter()
         .filter(|kv| request.min_mod_revision == 0 || kv.mod_revision >= request.min_mod_revision)
@@ -357,12 +365,14 @@ fn range(state: &State, request: &RangeRequest) -> RangeResponse {
             request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision
         })
         .collect();
+
     // etcd reads one key more than the limit, unless it must sort or filter.
     let bounds = [request.min_mod_revision, request.max_mod_revision];
     let bounds = [bounds, [request.min_create_revision, request.max_create_revision]];
     if request.limit > 0 && request.sort_order == SortOrder::None && bounds == [[0; 2]; 2] {
         kvs.truncate((request.limit as usize).saturating_add(1));
     }
+
     let down = request.sort_order == SortOrder::Descend;
     // A bubble sort, which keeps equal elements in the order of their keys.
     for _ in 0..kvs.len() {
@@ -380,13 +390,16 @@ fn range(state: &State, request: &RangeRequest) -> RangeResponse {
             }
         }
     }
+
     let more = request.limit > 0 && kvs.len() as i64 > request.limit;
     if more {
         kvs.truncate(request.limit as usize);
     }
+
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
+
     RangeResponse { kvs, more, count }
 }
 
@@ -421,6 +434,7 @@ fn valid_txn(request: &Txn, budget: usize, depth: usize) -> Result<(), Rejection
     if depth > MAX_TXN_DEPTH {
         return Err(Rejection::NestedTooDeep { max: MAX_TXN_DEPTH as u64 });
     }
+
     let lens = [request.compares.len(), request.success.len(), request.failure.len()];
     for (list, len) in ["compare", "success", "failure"].into_iter().zip(lens) {
         if len > budget {
@@ -431,9 +445,11 @@ fn valid_txn(request: &Txn, budget: usize, depth: usize) -> Result<(), Rejection
             });
         }
     }
+
     for compare in &request.compares {
         valid_range(&compare.range)?;
     }
+
     for op in request.success.iter().chain(&request.failure) {
         match op {
             TxnOp::Range(request) => valid_read(request)?,
@@ -444,6 +460,7 @@ fn valid_txn(request: &Txn, budget: usize, depth: usize) -> Result<(), Rejection
             }
         }
     }
+
     Ok(())
 }
 

@@ -71,7 +71,9 @@ fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(issue(3, 10)).unwrap();
+
     let (by, other) = (|key| from(2, put(key, "v")), |key| from(3, put(key, "v")));
+
     // All in one entry, so the node is already cached when it is removed.
     let all =
         vec![vec![by("a"), other("b"), remove(2, 20).into(), by("c"), other("d")], vec![by("e")]];
@@ -79,6 +81,7 @@ fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
         bench.entries(&all).outcomes.into_iter().map(|one| one.result.is_ok()).collect();
     assert_eq!(results, [true, true, true, false, true, false]);
     assert_eq!(["a", "c", "e"].map(|key| bench.get(key, 0).is_some()), [true, false, false]);
+
     // The same applies to a removed member, although it has a record of its own.
     bench.ask(from(VOTER.0, put("m", "v"))).unwrap();
     let record = member(NodeId(9), "nine");
@@ -87,12 +90,14 @@ fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     bench.configure(ConfChange::AddLearner(record), learners(vec![NodeId(9)]));
     bench.ask(from(9, put("n", "v"))).unwrap();
     bench.configure(ConfChange::Remove(NodeId(9)), learners(vec![]));
+
     rejected(bench.ask(from(9, put("n", "w"))), "was removed");
     assert_eq!(bench.standing(9), NodeStanding::Removed);
+
     rejected(bench.ask(from(77, put("k", "v"))), "never joined it");
 }
 
-/// Members count the leases of each node, also after a restart.
+/// Members count the leases of each node, even after a restart.
 #[test]
 fn a_lease_belongs_to_the_node_that_requested_it() {
     let mut bench = Bench::new();
@@ -161,10 +166,8 @@ fn an_origin_has_one_encoding() {
     for bits in 0..16 {
         let chosen = fields.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
         let origin = chosen.fold(Command::Noop.into(), |proposal, (_, add)| add(proposal)).origin;
-        assert_eq!(
-            (origin.to_bytes()[0], Origin::from_bytes(origin.to_bytes())),
-            (bits, Ok(origin))
-        );
+        assert_eq!(origin.to_bytes()[0], bits);
+        assert_eq!(Origin::from_bytes(origin.to_bytes()), Ok(origin));
     }
     for invalid in [&[16][..], &[4, 1]] {
         assert!(Origin::from_bytes(invalid.into()).is_err());

@@ -135,6 +135,7 @@ impl PointsModel {
     fn make(&mut self, wanted: Vec<Write>) -> u64 {
         let (mut state, next) = (self.now().clone(), self.revision + 1);
         let mut events = Vec::new();
+
         for (key, value) in wanted {
             let prev = state.remove(&key);
             let mut kv = KeyValue { key: key.clone(), mod_revision: next, ..Default::default() };
@@ -142,20 +143,24 @@ impl PointsModel {
                 Some((value, lease)) => {
                     kv.create_revision = prev.as_ref().map_or(next, |prev| prev.create_revision);
                     kv.version = prev.as_ref().map_or(1, |prev| prev.version + 1);
-                    (kv.value, kv.lease) = (value, lease);
+                    kv.value = value;
+                    kv.lease = lease;
                     state.insert(key, kv.clone());
                     EventKind::Put
                 }
                 None => EventKind::Delete,
             };
+
             events.push(Event { kind, kv, prev });
         }
+
         let many = events.len() as u64;
         if many > 0 {
             self.revision = next;
             self.states.insert(next, state);
             self.events.insert(next, events);
         }
+
         many
     }
 
@@ -410,17 +415,21 @@ impl PointsTest {
         let mut counts = DiffCounts::default();
         let limit = self.count as u64 % 4;
         let mut request = DiffRequest::since_point(name, prefix).limit(limit);
+
         loop {
             let page = self.one.view(|view| read::diff(view, &request)).unwrap().unwrap();
             same("a page's limit", limit == 0 || page.changes.len() as u64 <= limit, true)?;
             same("the diff's revision", page.to, self.naive.revision)?;
+
             counts = counts.plus(page.counts);
             found.extend(
                 page.changes.into_iter().map(|change| (change.key, change.old, change.new)),
             );
+
             let Some(next) = page.next else { break };
             request.page = Some(next);
         }
+
         let expected: Vec<_> = wanted
             .iter()
             .map(|(key, _)| {
@@ -428,9 +437,11 @@ impl PointsTest {
             })
             .collect();
         same("counted", counts.differing(), expected.len() as u64)?;
+
         let created = expected.iter().filter(|(_, old, _)| old.is_none()).count();
         let deleted = expected.iter().filter(|(.., new)| new.is_none()).count();
         same("kinds", (counts.created, counts.deleted), (created as u64, deleted as u64))?;
+
         same("the difference", found, expected)
     }
 
@@ -508,13 +519,17 @@ impl PointsTest {
         let store = self.one.machine.store().clone();
         store.crash(usize::from(keep) % (store.unflushed() + 1));
         reopen(&mut self.one);
+
         let revision = self.one.machine.revision();
         self.check_state(&self.one, revision)?;
+
         // Another member installs a snapshot of this state and continues from there.
         let mut third = Bench::open(store.snapshot());
         third = small(third);
+
         // Data that a job still needs must not be removed.
         self.one.machine.collect().unwrap();
+
         let applied = self.one.machine.applied().index;
         for entry in std::mem::take(&mut self.unflushed) {
             if entry.index > applied {
@@ -522,6 +537,7 @@ impl PointsTest {
                 self.one.machine.apply(vec![entry]).unwrap();
             }
         }
+
         store.flush().unwrap();
         same("hash after a crash", third.hash(), self.one.hash())
     }
@@ -532,7 +548,9 @@ impl PointsTest {
         let expected: Vec<KeyValue> = state.values().cloned().collect();
         let all = RangeRequest::new(KeyRange::all());
         same("the newest state", &bench.range(&all).unwrap().kvs, &expected)?;
+
         same("live bytes and keys", quota::noted(bench), quota::counted(&expected))?;
+
         let txn = Txn {
             compares: expected
                 .iter()
@@ -545,17 +563,19 @@ impl PointsTest {
             success: vec![TxnOp::Range(all)],
             failure: Vec::new(),
         };
-        let answer =
+        let response =
             bench.view(|view| read::txn_read_only(view, &txn, usize::MAX)).unwrap().unwrap().1;
-        let Some(TxnOpResponse::Range(range)) = answer.responses.into_iter().next() else {
+        let Some(TxnOpResponse::Range(range)) = response.responses.into_iter().next() else {
             return Err(TestCaseError::fail("a transaction sees another state"));
         };
         same("the newest state in a transaction", range.kvs, expected)?;
+
         for id in [1, 2] {
             let keys = bench.view(|view| read::lease_keys(view, id)).unwrap().unwrap();
             let of = state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone());
             same(&format!("keys of lease {id}"), keys, of.collect())?;
         }
+
         let newest = bench.history(bench.machine.compacted().max(1)).unwrap();
         let beyond = newest.iter().any(|change| change.revision > revision);
         same("events beyond the newest revision", beyond, false)
@@ -566,26 +586,24 @@ impl PointsTest {
         for bench in [&self.one, &self.two] {
             same("revision", bench.machine.revision(), naive.revision)?;
             self.check_state(bench, naive.revision)?;
+
             for revision in 1..=naive.revision {
                 let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
                 let expected =
                     naive.readable(revision, "").then(|| naive.states[&revision].values().cloned());
-                let found = bench.range(&request).ok().map(|response| response.kvs);
-                same(&format!("all keys at {revision}"), found, expected.map(Iterator::collect))?;
+                let kvs = bench.range(&request).ok().map(|response| response.kvs);
+                same(&format!("all keys at {revision}"), kvs, expected.map(Iterator::collect))?;
                 for key in ["a", "b/1"] {
                     let expected = naive
                         .readable(revision, key)
                         .then(|| naive.states[&revision].get(key.as_bytes()));
                     let request = RangeRequest { range: KeyRange::key(key), ..request.clone() };
-                    let found =
+                    let kvs =
                         bench.range(&request).ok().map(|response| response.kvs.into_iter().next());
-                    same(
-                        &format!("{key} at {revision}"),
-                        found,
-                        expected.map(Option::<&_>::cloned),
-                    )?;
+                    same(&format!("{key} at {revision}"), kvs, expected.map(Option::<&_>::cloned))?;
                 }
             }
+
             let compacted = naive.compacted.max(1);
             let expected: Vec<RevisionEvents> = naive
                 .events
@@ -600,6 +618,7 @@ impl PointsTest {
                 .collect();
             same("events", &by_key(bench.history(compacted).unwrap()), &expected)?;
             same("events in parts", by_key(in_parts(bench, compacted)?), expected)?;
+
             let points: BTreeMap<String, Revision> = bench
                 .view(read::points)
                 .unwrap()
@@ -608,6 +627,7 @@ impl PointsTest {
                 .collect();
             same("points", &points, &naive.points)?;
         }
+
         same("hash", self.one.hash(), self.two.hash())?;
         let keys = |bench: &Bench| bench.view(|view| read::hash_kv(view, 0)).unwrap();
         same("hash of keys", keys(&self.one), keys(&self.two))
@@ -618,6 +638,7 @@ impl PointsTest {
         self.one.collect_all();
         self.two.collect_all();
         self.check()?;
+
         let compacted = self.naive.compacted;
         for bench in [&self.one, &self.two] {
             bench.view(|view| -> Verdict {
@@ -629,11 +650,11 @@ impl PointsTest {
                     let pins = self
                         .naive
                         .pins(&format::unescape(&format::split_past(&key).unwrap().0).unwrap());
-                    let seen =
+                    let is_pinned =
                         pins.iter().any(|pin| past.stored.mod_revision <= *pin && *pin < past.end);
                     same(
                         &format!("{past:?} is kept for something"),
-                        past.end > compacted || seen,
+                        past.end > compacted || is_pinned,
                         true,
                     )?;
                     values +=

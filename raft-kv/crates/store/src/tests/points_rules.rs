@@ -74,8 +74,9 @@ fn at(name: &str, revision: Revision) -> PointChange {
 fn a_point_is_listed_as_it_was_created() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
-    let asked = creation("before-upgrade", Some(900), 100, "ann", "just in case");
-    let made = RollbackPoint {
+
+    let request = creation("before-upgrade", Some(900), 100, "ann", "just in case");
+    let expected_point = RollbackPoint {
         name: "before-upgrade".into(),
         revision: 2,
         created: from_millis(100),
@@ -84,11 +85,16 @@ fn a_point_is_listed_as_it_was_created() {
         comment: "just in case".into(),
         origin: PointOrigin::Request,
     };
-    assert_eq!(change(&mut bench, asked), Ok(PointChangeResponse::Created(made.clone())));
+    assert_eq!(
+        change(&mut bench, request),
+        Ok(PointChangeResponse::Created(expected_point.clone()))
+    );
+
     bench.reopen();
-    assert_eq!(point(&bench, "before-upgrade"), Some(made.clone()));
+    assert_eq!(point(&bench, "before-upgrade"), Some(expected_point.clone()));
+
     let removal = PointChange::Remove { name: "before-upgrade".into() };
-    assert_eq!(change(&mut bench, removal), Ok(PointChangeResponse::Removed(made)));
+    assert_eq!(change(&mut bench, removal), Ok(PointChangeResponse::Removed(expected_point)));
     assert!(names(&bench).is_empty());
 }
 
@@ -99,6 +105,7 @@ fn invalid_points_are_rejected() {
         bench.put("k", &number.to_string()).unwrap();
     }
     bench.ask(Command::Compact { revision: 5 }).unwrap();
+
     check(bench, named("one"), Ok(()));
     check(bench, named("one"), Err("already"));
     check(bench, named(""), Err("empty"));
@@ -106,11 +113,13 @@ fn invalid_points_are_rejected() {
     check(bench, named("tab\t"), Err("control"));
     check(bench, named("before-rollback-7"), Err("reserved for rollbacks"));
     check(bench, named(&"n".repeat(MAX_POINT_NAME_BYTES + 1)), Err("the limit is 128"));
+
     check(bench, at("old", 4), Err("has been compacted"));
     check(bench, at("future", 11), Err("does not exist yet"));
     check(bench, at("none", 0), Err("must be positive"));
     check(bench, at("oldest", 5), Ok(()));
     check(bench, at("newest", 10), Ok(()));
+
     let with =
         |expires, now, author: &str, comment: &str| creation("n", expires, now, author, comment);
     check(bench, with(Some(5), 5, "", ""), Err("must be in the future"));
@@ -119,13 +128,16 @@ fn invalid_points_are_rejected() {
     check(bench, with(None, 5, "a\nb", ""), Err("author"));
     check(bench, with(None, 5, "", "a\u{1b}b"), Err("comment"));
     check(bench, with(None, 5, "", &"c".repeat(MAX_POINT_COMMENT_BYTES + 1)), Err("comment"));
+
     check(bench, PointChange::Remove { name: "none".into() }, Err("rollback point ls"));
     check(bench, PointChange::RemoveSchedule { name: "none".into() }, Err("rollback point ls"));
     check(bench, PointChange::ExpirePoints { now: -1 }, Err("1970"));
+
     let unknown = bench.ask(rollback("none", None, 1)).unwrap_err();
     assert!(matches!(&unknown, Rejection::ObjectNotFound { .. }), "{unknown}");
     let prefix = Some(Bytes::from(vec![b'x'; MAX_KEY_BYTES + 1]));
     assert!(matches!(bench.ask(rollback("one", prefix, 1)), Err(Rejection::KeyTooLarge { .. })));
+
     for (every, keep) in
         [(MIN_SCHEDULE_SECONDS - 1, 1), (MAX_SCHEDULE_SECONDS + 1, 1), (60, 0), (60, 257)]
     {
@@ -163,8 +175,8 @@ fn clients_cannot_use_up_all_points() {
     }
     let last = bench.ask_with_key(1, 1, by_client("last"));
     assert!(last.is_ok(), "{last:?}");
-    let refused = bench.ask(by_client("more")).unwrap_err().to_string();
-    assert!(refused.contains("only an administrator"), "{refused}");
+    let error = bench.ask(by_client("more")).unwrap_err().to_string();
+    assert!(error.contains("only an administrator"), "{error}");
     assert_eq!(bench.ask_with_key(1, 1, by_client("last")), last, "a retry gets the same response");
     check(bench, named("more"), Ok(()));
 }
@@ -175,20 +187,25 @@ fn a_schedule_waits_for_a_free_point() {
     for number in 0..MAX_POINTS {
         check(bench, named(&format!("p{number}")), Ok(()));
     }
+
     let schedule =
         PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 1 };
     check(bench, PointChange::SetSchedule(schedule), Ok(()));
+
     let state = |bench: &Bench, now| {
         let read::PointsDue { is_due, blocked } =
             bench.view(|view| read::points_due(view, now)).unwrap();
         (is_due, blocked, bench.view(read::schedules).unwrap()[0].last)
     };
+
     check(bench, PointChange::ExpirePoints { now: 1_000 }, Ok(()));
     assert_eq!(state(bench, 1_000), (false, vec!["hourly".to_owned()], None));
+
     check(bench, PointChange::Remove { name: "p7".into() }, Ok(()));
     assert_eq!(state(bench, 2_000), (true, vec![], None));
     check(bench, PointChange::ExpirePoints { now: 2_000 }, Ok(()));
     assert_eq!(state(bench, 2_000), (false, vec![], Some(from_millis(2_000))));
+
     // There is no free point again, but the schedule replaces its own one.
     let next = 2_000 + 3_600_000;
     assert!(state(bench, next).0);
@@ -201,6 +218,7 @@ fn a_schedule_waits_for_a_free_point() {
 fn undo_points_are_limited_for_each_author() {
     let bench = &mut Bench::new();
     check(bench, named("p"), Ok(()));
+
     let undo_of = |bench: &mut Bench, author: &str| {
         bench.put("k", "v").unwrap();
         let (point, author) = ("p".to_owned(), author.to_owned());
@@ -215,12 +233,14 @@ fn undo_points_are_limited_for_each_author() {
             .unwrap();
         undo_point_name(bench.machine.revision())
     };
+
     let first = undo_of(bench, "first");
     for _ in 0..=MAX_UNDO_POINTS {
         undo_of(bench, "busy");
     }
     assert!(point(bench, &first).is_some());
     assert_eq!(names(bench).len(), 2 + MAX_UNDO_POINTS);
+
     // If there are too many of all authors, the one with the most points loses some.
     for number in 2..MAX_ALL_UNDO_POINTS {
         undo_of(bench, &number.to_string());
@@ -265,7 +285,8 @@ fn a_point_expires_and_schedules_make_new_ones() {
     expire_points(bench, start + 365 * 24 * 3_600_000);
     assert!(due(bench, start + 4 * 3_600_000));
     let status = bench.view(read::schedules).unwrap();
-    assert_eq!((status.len(), &status[0].schedule), (1, &schedule));
+    assert_eq!(status.len(), 1);
+    assert_eq!(status[0].schedule, schedule);
     check(bench, PointChange::RemoveSchedule { name: "hourly".into() }, Ok(()));
     assert!(!due(bench, start + 99 * 3_600_000));
     assert_eq!(names(bench).len(), 2, "what it made stays");
@@ -284,21 +305,30 @@ fn a_rollback_without_differences_creates_nothing() {
     for value in ["2", "1"] {
         bench.put("a", value).unwrap();
     }
+
     let done = back(bench, "p", None);
     assert_eq!(done, RollbackResult { to: 2, revision: 4, compared: 1, ..Default::default() });
-    assert_eq!((bench.machine.revision(), names(bench)), (4, vec!["p".to_owned()]));
+    assert_eq!(bench.machine.revision(), 4);
+    assert_eq!(names(bench), vec!["p".to_owned()]);
+
     bench.put("a", "3").unwrap();
     bench.put("b", "1").unwrap();
-    let done = back(bench, "p", Some("b"));
+    let result = back(bench, "p", Some("b"));
     let undo = Some("before-rollback-7".to_owned());
+
     assert_eq!(
-        done,
+        result,
         RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
     );
+
     let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: bytes("b") };
-    let made = point(bench, "before-rollback-7").unwrap();
-    assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));
-    assert_eq!((bench.get("a", 0).unwrap().value, bench.get("b", 0)), (bytes("3"), None));
+    let point = point(bench, "before-rollback-7").unwrap();
+    assert_eq!(point.revision, 6);
+    assert_eq!(point.origin, expected);
+    assert_eq!(point.author.as_str(), "ann");
+
+    assert_eq!(bench.get("a", 0).unwrap().value, bytes("3"));
+    assert_eq!(bench.get("b", 0), None);
 }
 
 #[test]
@@ -314,7 +344,8 @@ fn create_revision_and_version_are_those_of_a_put() {
         let kv = bench.get(key, 0).unwrap();
         (kv.create_revision, kv.mod_revision, kv.version)
     };
-    assert_eq!((of("kept"), of("gone")), ((2, 6, 3), (6, 6, 1)));
+    assert_eq!(of("kept"), (2, 6, 3));
+    assert_eq!(of("gone"), (6, 6, 1));
 }
 
 #[test]
@@ -325,22 +356,27 @@ fn a_rollback_is_applied_in_order_and_once() {
     bench.put("a", "2").unwrap();
     bench.put("b", "1").unwrap();
     bench.put("b", "2").unwrap();
+
     // Entries in the same batch are applied in their order.
     let entries = [vec![put("a", "3")], vec![rollback("p", None, 1)], vec![put("a", "4")]];
     let applied = bench.entries(&entries);
+
     let revisions: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.revision).collect();
-    assert_eq!((revisions, applied.changes.len()), (vec![6, 7, 8], 3));
+    assert_eq!(revisions, vec![6, 7, 8]);
+    assert_eq!(applied.changes.len(), 3);
     assert_eq!(bench.machine.applied().index, 9);
     assert_eq!(
         [5, 6, 7, 8].map(|at| bench.get("a", at).unwrap().value),
         ["2", "3", "1", "4"].map(bytes)
     );
+
     // A retry with the same ID is not executed again.
     let first = bench.ask_with_key(1, 1, rollback("p", None, 1));
     bench.put("a", "5").unwrap();
     assert_eq!(bench.ask_with_key(1, 1, rollback("p", None, 1)), first);
     assert_eq!(bench.get("a", 0).unwrap().value, "5");
     assert!(bench.ask_with_key(1, 2, rollback("none", None, 1)).is_err());
+
     // A rollback from a removed or unknown node is rejected.
     let unknown_node = from_node(NodeId(77), rollback("p", None, 1));
     assert!(bench.ask(unknown_node).is_err());
@@ -356,17 +392,21 @@ fn a_compacted_revision_with_a_point_cannot_be_watched() {
         bench.put("k", &number.to_string()).unwrap();
     }
     check(bench, at("p", 3), Ok(()));
+
     bench.ask(Command::Compact { revision: 6 }).unwrap();
     bench.collect_all();
+
     assert_eq!(bench.get("k", 3).unwrap().value, "1");
     assert_eq!(bench.history(3), Err(Rejection::Compacted { requested: 3, compacted: 6 }));
     let hash = bench.view(|view| read::hash_kv(view, 3)).unwrap();
     assert_eq!(hash, Err(Rejection::Compacted { requested: 3, compacted: 6 }));
+
     // A second point at the same revision also works.
     check(bench, at("q", 3), Ok(()));
     check(bench, PointChange::Remove { name: "p".into() }, Ok(()));
     bench.collect_all();
     assert_eq!(back(bench, "q", None).events, 1);
+
     check(bench, PointChange::Remove { name: "q".into() }, Ok(()));
     let gone = RangeRequest::new(KeyRange::all()).at_revision(3);
     assert!(bench.range(&gone).is_err());
@@ -378,22 +418,28 @@ fn a_compacted_revision_with_a_point_cannot_be_watched() {
 fn pinned_versions_are_removed_in_steps() {
     let bench = &mut Bench::new();
     let many = COMPACT_STEP_KEYS * 2 + 7;
+
     let fill = |bench: &mut Bench, value: &str| {
         let puts: Vec<_> = (0..many).map(|number| put(&format!("k{number:05}"), value)).collect();
         bench.entries(&puts.chunks(100).map(<[_]>::to_vec).collect::<Vec<_>>());
     };
     let past = |bench: &Bench| bench.records(Table::Past);
     let changed = |bench: &Bench| bench.records(Table::Changed);
+
     fill(bench, "1");
     check(bench, named("older"), Ok(()));
     bench.put("k00000", "older").unwrap();
     check(bench, named("newer"), Ok(()));
     fill(bench, "2");
+
     let revision = bench.machine.revision();
     bench.ask(Command::Compact { revision }).unwrap();
     bench.collect_all();
+
     // There is a record for each changed key, and one for the author of each readable version.
-    assert_eq!((past(bench), changed(bench)), (many + 1, (many + 1) + (2 * many + 1)));
+    assert_eq!(past(bench), many + 1);
+    assert_eq!(changed(bench), (many + 1) + (2 * many + 1));
+
     // The older point needs all versions of the newer one except one.
     check(bench, PointChange::Remove { name: "newer".into() }, Ok(()));
     let mut steps = 0;
@@ -401,41 +447,53 @@ fn pinned_versions_are_removed_in_steps() {
         steps += 1;
         bench.reopen();
     }
+
     assert!(steps > 3, "{steps} steps");
-    assert_eq!((past(bench), changed(bench)), (many, many + 2 * many));
+    assert_eq!(past(bench), many);
+    assert_eq!(changed(bench), many + 2 * many);
+
     check(bench, PointChange::Remove { name: "older".into() }, Ok(()));
     assert!(bench.machine.collect().unwrap());
     // After the point is removed, no new one can be created at its revision.
     check(bench, at("again", 2), Err("compacted"));
+
     bench.collect_all();
-    assert_eq!((past(bench), changed(bench)), (0, 0));
+    assert_eq!(past(bench), 0);
+    assert_eq!(changed(bench), 0);
 }
 
 #[test]
 fn keys_that_come_and_go_leave_nothing_at_a_point() {
     let bench = &mut Bench::new();
     check(bench, named("kept"), Ok(()));
+
     for round in 0..20 {
         // One key is deleted at once. The other one outlives a point, as under a schedule.
         for key in ["lock", "task"] {
             bench.put(&format!("{key}/{round}"), "").unwrap();
         }
         bench.ask(delete(KeyRange::prefix("lock/"))).unwrap();
+
         let churned = format!("lock/{round}/again");
         check(bench, named("hourly"), Ok(()));
         bench.ask(delete(KeyRange::prefix("task/"))).unwrap();
         check(bench, PointChange::Remove { name: "hourly".into() }, Ok(()));
+
         bench.put(&churned, "").unwrap();
         bench.ask(delete(KeyRange::key(churned))).unwrap();
+
         if round % 2 == 0 {
             bench.collect_all();
         }
     }
+
     assert_eq!(back(bench, "kept", None).compared, 0);
+
     let revision = bench.machine.revision();
     bench.ask(Command::Compact { revision }).unwrap();
     bench.collect_all();
-    assert_eq!((bench.records(Table::Past), bench.records(Table::Changed)), (0, 0));
+    assert_eq!(bench.records(Table::Past), 0);
+    assert_eq!(bench.records(Table::Changed), 0);
 }
 
 #[test]
@@ -459,11 +517,13 @@ fn the_point_of_a_rollback_expires() {
 fn clients_cannot_roll_back_many_keys() {
     let bench = &mut Bench::new();
     check(bench, named("early"), Ok(()));
+
     let write = |bench: &mut Bench, numbers: std::ops::Range<u64>| {
         for number in numbers {
             bench.put(&format!("k/{number}"), "").unwrap();
         }
     };
+
     let cost = |bench: &Bench, caller: Caller, prefix: &str| {
         bench
             .view(|view| {
@@ -471,11 +531,13 @@ fn clients_cannot_roll_back_many_keys() {
             })
             .unwrap()
     };
+
     write(bench, 0..MAX_CLIENT_CHANGED_KEYS);
     assert!(cost(bench, Caller::Anonymous, "k/").is_ok());
+
     write(bench, MAX_CLIENT_CHANGED_KEYS..MAX_CLIENT_CHANGED_KEYS + 1);
-    let refused = cost(bench, Caller::Anonymous, "k/").unwrap_err().to_string();
-    assert!(refused.contains("ask an administrator"), "{refused}");
+    let error = cost(bench, Caller::Anonymous, "k/").unwrap_err().to_string();
+    assert!(error.contains("ask an administrator"), "{error}");
     assert!(cost(bench, Caller::Anonymous, "k/1").is_ok());
     assert!(cost(bench, Caller::Internal, "k/").is_ok());
 }

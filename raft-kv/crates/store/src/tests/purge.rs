@@ -92,10 +92,8 @@ fn a_purge_leaves_the_attacker_no_credential() {
     }
     assert_eq!(bench.view(read::revoked_members).unwrap(), [STOLEN]);
     assert!(!report.tokens.is_empty() && bench.view(read::tokens).unwrap().is_empty());
-    assert_eq!(
-        (report.deleted_users, report.remaining_passwords),
-        (vec!["backdoor".into()], vec!["app".into()])
-    );
+    assert_eq!(report.deleted_users, ["backdoor"]);
+    assert_eq!(report.remaining_passwords, ["app"]);
     assert!(
         bench.view(|view| auth::user(view, "root")).unwrap().unwrap().usable_password().is_none()
     );
@@ -119,34 +117,40 @@ fn until_the_root_is_replaced_nodes_only_renew() {
     let (mut bench, purge) = after_a_compromise();
     bench.purge(&purge).unwrap();
     bench.trust(certificate(24, IssuedFor::Anyone, true)).unwrap();
-    let added = bench.trust(certificate(31, IssuedFor::Anyone, false));
-    assert!(added.unwrap_err().to_string().contains("stolen root"));
+    let result = bench.trust(certificate(31, IssuedFor::Anyone, false));
+    assert!(result.unwrap_err().to_string().contains("stolen root"));
 }
 
 #[test]
 fn new_secrets_wait_for_a_data_key_that_the_attacker_does_not_have() {
     let (mut bench, purge) = after_a_compromise();
     bench.trust(TrustChange::KeyNext { id: 2, now: 1 }).unwrap();
+
     let store = |bench: &mut Bench, id| {
         for node in [VOTER, NodeId(8)] {
             bench.trust(TrustChange::KeyStored { id, node }).unwrap();
         }
     };
+
     store(&mut bench, 2);
     bench.purge(&purge).unwrap();
+
     assert!(bench.trust(activation(2)).is_err(), "the attacker may have fetched it");
+
     let rotate = |key| {
         let authority =
             CertificateAuthority { key: Some(with_key(key, "root key")), ..authority(2) };
         TrustChange::Rotate { id: 9, authority, deadline: 30, stolen: false, now: 1 }
     };
     assert!(bench.trust(rotate(1)).is_err());
+
     let DataKeyAction::Create(id) = bench.view(|view| read::seal_step(view, 1, 1)).unwrap() else {
         panic!()
     };
     bench.trust(TrustChange::KeyNext { id, now: 1 }).unwrap();
     store(&mut bench, id);
     bench.trust(activation(id)).unwrap();
+
     assert_eq!(bench.view(auth::status).unwrap().token_key.key(), Some(id));
     bench.trust(rotate(id)).unwrap();
     assert!(bench.trusted().rotation.unwrap().stolen && !bench.trusted().rotation_requested);

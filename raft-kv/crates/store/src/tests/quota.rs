@@ -170,6 +170,7 @@ fn check_entry(
 ) -> Result<CommittedEntry, TestCaseError> {
     let index = bench.machine.applied().index + 1;
     let entry = CommittedEntry { index, term: 1, payload: bench.proposals(commands) };
+
     let first =
         commands.first().map(|first| bench.view(|view| read::check_space(view, first)).unwrap());
     let applied = bench.machine.apply(vec![entry.clone()]).unwrap();
@@ -178,6 +179,7 @@ fn check_entry(
         _ => Ok(()),
     });
     same("what is said beforehand", first, result)?;
+
     let mut revision = None;
     for (command, outcome) in commands.iter().zip(applied.outcomes) {
         let after = naive.after(command);
@@ -199,6 +201,7 @@ fn check_entry(
         }
         revision = Some(outcome.revision);
     }
+
     Ok(entry)
 }
 
@@ -208,16 +211,17 @@ fn check_state(bench: &Bench, naive: &QuotaModel) -> Verdict {
     same("usage in the store", bench.view(read::usage).unwrap(), usage)?;
     same("a recount", bench.view(read::recount).unwrap(), usage)?;
     let all = RangeRequest::new(KeyRange::all());
-    let found: Vec<_> =
+    let kvs: Vec<_> =
         bench.range(&all).unwrap().kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
     let expected = naive.keys.iter().map(|(key, (value, _))| (key.clone(), value.clone()));
-    same("keys", found, expected.collect())
+    same("keys", kvs, expected.collect())
 }
 
 fn check(steps: &[Step]) -> Verdict {
     let (mut bench, mut other) = (Bench::new(), Bench::new());
     let mut naive = QuotaModel { keys: BTreeMap::new(), lease: false, quota: Some(8 << 30) };
     let mut unflushed: Vec<CommittedEntry> = Vec::new();
+
     for step in steps {
         match step {
             Step::Apply(commands) => {
@@ -236,9 +240,11 @@ fn check(steps: &[Step]) -> Verdict {
                 store.flush().unwrap();
             }
         }
+
         check_state(&bench, &naive)?;
         same("hash", bench.hash(), other.hash())?;
     }
+
     Ok(())
 }
 
@@ -261,19 +267,24 @@ fn writes_that_free_space_are_accepted_above_the_quota() {
     let mut bench = Bench::new();
     let full = |live, quota| Err(Rejection::QuotaExceeded { live, quota });
     assert_eq!(bench.machine.usage(), Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
+
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.ask(put_leased("leased", 1)).unwrap();
     bench.put("k1", "12345678").unwrap();
     bench.put("k2", "12345678").unwrap();
     assert_eq!(bench.machine.usage(), Usage { bytes: 26, keys: 3, quota: Some(8 << 30) });
+
     set(&mut bench, 10);
     let revision = bench.machine.revision();
+
     assert_eq!(bench.put("k1", "123456789"), full(26, 10));
     assert_eq!(bench.put("k3", ""), full(26, 10));
     assert_eq!(bench.ask(Command::LeaseGrant { id: 2, ttl: 60 }), full(26, 10));
     assert_eq!(bench.machine.revision(), revision, "nothing was made");
+
     bench.put("k1", "87654321").unwrap();
     bench.put("k1", "8765432").unwrap();
+
     let swap = |key: &str, value: &str| {
         let delete = TxnOp::delete("k2");
         let put = PutRequest::new(bytes(key), bytes(value));
@@ -282,18 +293,22 @@ fn writes_that_free_space_are_accepted_above_the_quota() {
     assert_eq!(bench.ask(swap("k3", "123456789")), full(25, 10));
     assert!(bench.get("k3", 0).is_none() && bench.get("k2", 0).is_some(), "neither half was done");
     bench.ask(swap("k3", "12345678")).unwrap();
+
     bench.ask(Command::Compact { revision }).unwrap();
     bench.ask(points::create("p", None, 1)).unwrap();
     bench.ask(Command::MemberUpdate(genesis().member)).unwrap();
     bench.ask(Command::LeaseRevoke { id: 1 }).unwrap();
+
     assert_eq!(noted(&bench), (19, 2));
     bench.ask(delete(KeyRange::key("k1"))).unwrap();
     assert_eq!(noted(&bench), (10, 1));
     assert_eq!(bench.put("k", ""), full(10, 10));
     assert_eq!(bench.ask(Command::LeaseGrant { id: 2, ttl: 60 }), full(10, 10));
+
     bench.ask(Command::Quota { bytes: None }).unwrap();
     bench.put("k", "").unwrap();
     bench.ask(Command::LeaseGrant { id: 2, ttl: 60 }).unwrap();
+
     assert!(bench.ask(Command::Quota { bytes: Some(0) }).is_err());
     assert_eq!(bench.machine.usage(), Usage { bytes: 11, keys: 2, quota: None });
 }
@@ -326,10 +341,11 @@ fn concurrent_writes_are_accepted_until_the_quota_is_reached() {
     let mut bench = Bench::new();
     set(&mut bench, 10);
     let puts = (0..5).map(|n| put(&format!("k{n}"), "12")).collect();
-    let taken: Vec<bool> =
+    let is_accepted: Vec<bool> =
         bench.entries(&[puts]).outcomes.iter().map(|outcome| outcome.result.is_ok()).collect();
-    assert_eq!(taken, [true, true, false, false, false]);
-    assert_eq!((noted(&bench), bench.machine.revision()), ((8, 2), 3));
+    assert_eq!(is_accepted, [true, true, false, false, false]);
+    assert_eq!(noted(&bench), (8, 2));
+    assert_eq!(bench.machine.revision(), 3);
 }
 
 #[test]
@@ -349,32 +365,41 @@ fn a_retried_request_gets_its_response_above_the_quota() {
 fn a_rollback_is_rejected_only_if_it_exceeds_the_quota() {
     let mut bench = Bench::new();
     bench.machine = bench.machine.with_steps(2);
+
     for n in 0..5 {
         bench.put(&format!("a/{n}"), "12345678").unwrap();
         bench.put(&format!("b/{n}"), "1").unwrap();
     }
     bench.ask(points::create("large", None, 1)).unwrap();
     assert_eq!(noted(&bench), (75, 10));
+
     bench.ask(delete(KeyRange::prefix("a/"))).unwrap();
     bench.ask(points::create("small", None, 1)).unwrap();
     bench.put("b/0", "12345").unwrap();
     set(&mut bench, 60);
+
     let (before, revision) = (bench.hash(), bench.machine.revision());
     let rejected = Err(Rejection::QuotaExceeded { live: 24, quota: 60 });
     assert_eq!(bench.ask(points::rollback("large", None, 1)), rejected);
     assert_eq!(bench.ask(points::rollback("large", Some(bytes("a/")), 1)), rejected);
-    assert_eq!((noted(&bench), bench.machine.revision()), ((24, 5), revision));
+
+    assert_eq!(noted(&bench), (24, 5));
+    assert_eq!(bench.machine.revision(), revision);
     assert_ne!(bench.hash(), before, "an entry was applied");
+
     bench.ask(points::rollback("large", Some(bytes("a/0")), 1)).unwrap();
     assert_eq!(noted(&bench), (35, 6));
     bench.ask(points::rollback("large", Some(bytes("b/")), 1)).unwrap();
     assert_eq!(noted(&bench), (31, 6));
+
     set(&mut bench, 20);
     bench.ask(points::rollback("small", None, 1)).unwrap();
     assert_eq!(noted(&bench), (20, 5));
+
     set(&mut bench, 75);
     bench.ask(points::rollback("large", None, 1)).unwrap();
     assert_eq!(noted(&bench), (75, 10));
+
     bench.reopen();
     assert_eq!(noted(&bench), (75, 10));
 }

@@ -60,6 +60,7 @@ pub fn range_request() -> impl Strategy<Value = RangeRequest> {
         SortTarget::Value,
     ]);
     let limit = prop_oneof![4 => Just(0i64), 4 => 1..5i64, 1 => Just(i64::MAX), 1 => -3..0i64];
+
     (
         (key_range(), limit, revision(), order, target),
         (prop::bool::weighted(0.2), prop::bool::weighted(0.1), prop::bool::ANY),
@@ -204,11 +205,13 @@ fn unnamed<T>(result: Result<T, Rejection>) -> Result<T, Rejection> {
 pub fn check(steps: &[Step], reads: &[RangeRequest]) -> Verdict {
     let mut bench = Bench::new();
     let mut model = Model::new();
+
     // A second member that applies each entry on its own, never removes old versions, and does not
     // read ranges in transactions.
     let mut other = Bench::without_clients();
     // The entries that Raft applies again after a crash.
     let mut unflushed: Vec<Vec<CommittedEntry>> = Vec::new();
+
     for (number, step) in steps.iter().enumerate() {
         match step {
             Step::Apply(entries) => {
@@ -246,9 +249,11 @@ pub fn check(steps: &[Step], reads: &[RangeRequest]) -> Verdict {
                 store.flush().unwrap();
             }
         }
+
         compare_all(&bench, &model, reads)?;
         same("hash", bench.hash(), other.hash())?;
     }
+
     bench.collect_all();
     compare_all(&bench, &model, reads)?;
     same("hash", bench.hash(), other.hash())?;
@@ -264,7 +269,9 @@ fn apply(
 ) -> Result<Vec<Option<Rejection>>, TestCaseError> {
     let (changes_before, leases_before) = (model.changes.len(), model.leases.clone());
     let applied = bench.machine.apply(committed).unwrap();
+
     let rejections = applied.outcomes.iter().map(|outcome| outcome.result.clone().err()).collect();
+
     let mut outcomes = applied.outcomes.into_iter();
     for command in entries.iter().flatten() {
         let expected = model.apply(command, bench.term);
@@ -273,8 +280,10 @@ fn apply(
         same(&format!("answer to {command:?}"), unnamed(outcome.result), unnamed(expected))?;
         same(&format!("revision after {command:?}"), outcome.revision, model.revision())?;
     }
+
     same("further outcomes", outcomes.next(), None)?;
     same("changes", applied.changes, model.changes[changes_before..].to_vec())?;
+
     let mut leases = leases_before;
     for change in applied.leases {
         match change {
@@ -283,12 +292,14 @@ fn apply(
         }
     }
     same("leases by their changes", &leases, &model.leases)?;
+
     Ok(rejections)
 }
 
 fn compare_all(bench: &Bench, model: &Model, reads: &[RangeRequest]) -> Verdict {
     same("revision", bench.machine.revision(), model.revision())?;
     same("compacted", bench.machine.compacted(), model.compacted)?;
+
     // Compare the whole state at every revision, and just outside the valid revisions.
     for revision in -1..=model.revision() + 1 {
         let all = RangeRequest::new(KeyRange::all()).at_revision(revision);
@@ -296,20 +307,25 @@ fn compare_all(bench: &Bench, model: &Model, reads: &[RangeRequest]) -> Verdict 
         let one = RangeRequest::key("a").at_revision(revision);
         same(&format!("one key at {revision}"), bench.range(&one), model.range(&one))?;
     }
+
     let newest = model.range(&RangeRequest::new(KeyRange::all()));
     same("live bytes and keys", quota::noted(bench), quota::counted(&newest.unwrap().kvs))?;
+
     for request in reads {
         same(&format!("answer to {request:?}"), bench.range(request), model.range(request))?;
     }
+
     for from in -1..=model.revision() + 1 {
         same(&format!("history from {from}"), bench.history(from), model.history(from))?;
     }
+
     let leases: Vec<(LeaseId, i64)> = model.leases.iter().map(|(id, ttl)| (*id, *ttl)).collect();
     same("leases", bench.view(read::leases).unwrap(), leases)?;
     for id in [-1, 0, 1, 2, 3, i64::MAX] {
         let keys = bench.view(|view| read::lease_keys(view, id)).unwrap().unwrap();
         same(&format!("keys of lease {id}"), keys, model.lease_keys(id))?;
     }
+
     Ok(())
 }
 

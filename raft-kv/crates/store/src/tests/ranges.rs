@@ -73,8 +73,8 @@ impl ReadCounts {
 fn cost<R>(bench: &Bench, read: impl FnOnce(&dyn StateView) -> R) -> (R, ReadCounts) {
     bench.view(|view| {
         let counting = CountingView(view, RefCell::default());
-        let answer = read(&counting);
-        (answer, counting.1.into_inner())
+        let response = read(&counting);
+        (response, counting.1.into_inner())
     })
 }
 
@@ -92,6 +92,7 @@ fn only_returned_values_are_read() {
     let bench = hundred();
     let base = all();
     let compare = |target| Compare { range: KeyRange::prefix("k"), op: CompareOp::Greater, target };
+
     let cases: Vec<(&str, RangeRequest, usize)> = vec![
         ("count_only", RangeRequest { count_only: true, ..base.clone() }, 0),
         ("keys_only", RangeRequest { keys_only: true, ..base.clone() }, 0),
@@ -116,21 +117,26 @@ fn only_returned_values_are_read() {
             100,
         ),
     ];
+
     for (what, request, expect) in cases {
-        let (answer, cost) = cost(&bench, |view| read::range(view, &request).unwrap().unwrap());
+        let (response, cost) = cost(&bench, |view| read::range(view, &request).unwrap().unwrap());
         assert!(cost.reads_values_of(expect), "{what}: {:?}", cost.of(Table::Values));
         if request.keys_only {
-            assert!(answer.1.kvs.iter().all(|kv| kv.value.is_empty() && kv.version > 0), "{what}");
+            assert!(
+                response.1.kvs.iter().all(|kv| kv.value.is_empty() && kv.version > 0),
+                "{what}"
+            );
         }
     }
+
     let txn = |target| Txn { compares: vec![compare(target)], ..Default::default() };
     for (target, expect) in
         [(CompareTarget::Version(0), 0), (CompareTarget::Value(bytes("a")), 100)]
     {
         let request = txn(target);
-        let ((_, answer), cost) =
+        let ((_, response), cost) =
             cost(&bench, |view| read::txn_read_only(view, &request, usize::MAX).unwrap().unwrap());
-        assert!(answer.succeeded);
+        assert!(response.succeeded);
         assert!(cost.reads_values_of(expect), "{request:?}: {:?}", cost.of(Table::Values));
     }
 }
@@ -142,13 +148,17 @@ fn without_an_order_only_the_first_keys_are_sorted() {
     for (key, value) in [("ka", "4"), ("kb", "3"), ("kc", "2"), ("kd", "1")] {
         bench.put(key, value).unwrap();
     }
+
     let check = |request: RangeRequest, expect: &[&str], more: bool| {
         let request = RangeRequest { sort_target: SortTarget::Value, ..request };
-        let answer = bench.range(&request).unwrap();
+        let response = bench.range(&request).unwrap();
         let keys: Vec<_> =
-            answer.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).unwrap()).collect();
-        assert_eq!((&keys[..], answer.more, answer.count), (expect, more, 4), "{request:?}");
+            response.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).unwrap()).collect();
+        assert_eq!(&keys[..], expect, "{request:?}");
+        assert_eq!(response.more, more, "{request:?}");
+        assert_eq!(response.count, 4, "{request:?}");
     };
+
     let limited = |limit| RangeRequest { limit, ..all() };
     check(limited(1), &["kb"], true);
     check(limited(2), &["kc", "kb"], true);
@@ -156,6 +166,7 @@ fn without_an_order_only_the_first_keys_are_sorted() {
     check(limited(4), &["kd", "kc", "kb", "ka"], false);
     check(limited(i64::MAX), &["kd", "kc", "kb", "ka"], false);
     check(all(), &["kd", "kc", "kb", "ka"], false);
+
     check(RangeRequest { sort_order: SortOrder::Ascend, ..limited(1) }, &["kd"], true);
     check(RangeRequest { sort_order: SortOrder::Descend, ..limited(1) }, &["ka"], true);
     check(RangeRequest { min_mod_revision: 1, ..limited(1) }, &["kd"], true);
@@ -169,11 +180,12 @@ fn keys_only_omits_only_the_value() {
     let value = bytes(&long("v"));
     let put = PutRequest { key: bytes("k"), value: value.clone(), lease: -7, ..Default::default() };
     bench.ask(Command::Put(put)).unwrap();
-    let whole = bench.get("k", 0).unwrap();
-    assert_eq!((whole.value.clone(), whole.lease), (value, -7));
+    let kv = bench.get("k", 0).unwrap();
+    assert_eq!(kv.value.clone(), value);
+    assert_eq!(kv.lease, -7);
     for sort_target in [SortTarget::Key, SortTarget::Value] {
         let request = RangeRequest { keys_only: true, sort_target, ..all() };
-        let blank = KeyValue { value: Bytes::new(), ..whole.clone() };
+        let blank = KeyValue { value: Bytes::new(), ..kv.clone() };
         assert_eq!(bench.range(&request).unwrap().kvs, [blank]);
     }
     assert_eq!(bench.view(|view| read::lease_keys(view, -7)).unwrap().unwrap(), [bytes("k")]);
@@ -185,11 +197,14 @@ fn a_later_page_reads_only_its_own_keys() {
     let mut counts = CountCache::with_min_count(1);
     let mut request = RangeRequest { limit: 10, ..all() };
     let mut left = 100;
+
     while left > 0 {
         let remembered = counts.lookup(&request.range, request.revision);
         let ((revision, page), cost) =
             cost(&bench, |view| counted(view, &request, remembered.clone()).unwrap());
-        assert_eq!((page.kvs.len(), page.count), (10, left));
+
+        assert_eq!(page.kvs.len(), 10);
+        assert_eq!(page.count, left);
         // No count is cached for the first page.
         assert!(
             cost.of(Table::Live).1 <= if left == 100 { 101 } else { 11 },
@@ -197,6 +212,7 @@ fn a_later_page_reads_only_its_own_keys() {
             cost.of(Table::Live)
         );
         assert!(cost.reads_values_of(10), "{:?}", cost.of(Table::Values));
+
         counts.record(&request, revision, &page, ScanNotes::default());
         request.revision = revision;
         request.range = count_cache::range_after(&request.range, &page.kvs[9].key);
@@ -214,9 +230,11 @@ fn an_overwrite_does_not_move_the_old_value() {
     assert_eq!(values(&bench), 3);
     let keep = PutRequest { key: bytes("k"), ignore_value: true, ..Default::default() };
     bench.ask(Command::Put(keep)).unwrap();
-    assert_eq!((bench.get("k", 0).unwrap().value, values(&bench)), (bytes(&long("c")), 4));
+    assert_eq!(bench.get("k", 0).unwrap().value, bytes(&long("c")));
+    assert_eq!(values(&bench), 4);
     bench.ask(delete(KeyRange::key("k"))).unwrap();
-    assert_eq!((bench.get("k", 2).unwrap().value, values(&bench)), (bytes(&long("a")), 4));
+    assert_eq!(bench.get("k", 2).unwrap().value, bytes(&long("a")));
+    assert_eq!(values(&bench), 4);
     for (compact, left) in [(3, 3), (6, 1), (7, 0)] {
         bench.ask(Command::Compact { revision: compact }).unwrap();
         bench.collect_all();
@@ -246,20 +264,25 @@ fn the_revisions_of_an_entry_share_records() {
     let mut bench = Bench::new();
     let entry = |from: usize| (from..from + 100).map(|key| put(&key_of(key), "v")).collect();
     bench.entries(&[entry(0), entry(50)]);
+
     let records = |bench: &Bench| bench.records(Table::Log);
     assert_eq!(records(&bench), 4, "64 and 36 changes for each entry");
+
     let check = |bench: &Bench, from: Revision| {
-        let found = bench.history(from).unwrap().into_iter().map(|change| change.revision);
-        assert!(found.eq(from..=201), "from {from}");
+        let revisions = bench.history(from).unwrap().into_iter().map(|change| change.revision);
+        assert!(revisions.eq(from..=201), "from {from}");
     };
+
     for from in [2, 3, 65, 66, 101, 102, 201] {
         check(&bench, from);
     }
+
     // One record has older and newer revisions than this one. The next compaction continues in it.
     for (revision, left) in [(70, 3), (165, 2), (166, 1)] {
         bench.ask(Command::Compact { revision }).unwrap();
         bench.collect_all();
         assert_eq!(records(&bench), left, "compacted at {revision}");
+
         check(&bench, revision);
         let superseded = bench.records(Table::Past);
         // Revisions 102 to 151 replaced keys.
@@ -293,6 +316,7 @@ fn asks() -> impl Strategy<Value = Vec<CacheStep>> {
 fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
     let mut bench = Bench::new();
     let mut counts = CountCache::with_min_count(1);
+
     for ask in asks {
         match ask {
             CacheStep::Step(random::Step::Apply(entries)) => {
@@ -328,6 +352,7 @@ fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -339,16 +364,17 @@ fn run_counts(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
 fn counting_a_queue_keeps_its_head() {
     let mut counts = count_cache::CountCache::default();
     let request = RangeRequest::prefix("queue/").count_only();
-    let known = count_cache::CachedCount { revision: 5, count: 3, head: Some("queue/7".into()) };
+    let cached_count =
+        count_cache::CachedCount { revision: 5, count: 3, head: Some("queue/7".into()) };
     let response: RangeResponse = RangeResponse { kvs: Vec::new(), more: false, count: 3 };
 
     counts.record(
         &request,
         5,
         &response,
-        ScanNotes { skipped: 1000, updated: Some(known.clone()) },
+        ScanNotes { skipped: 1000, updated: Some(cached_count.clone()) },
     );
-    assert_eq!(counts.lookup(&request.range, 0), Some(known));
+    assert_eq!(counts.lookup(&request.range, 0), Some(cached_count));
 }
 
 #[test]
@@ -360,16 +386,19 @@ fn cached_counts_equal_those_of_a_scan() {
 fn the_count_cache_is_bounded() {
     let mut counts = CountCache::default();
     let of = |number: usize| RangeRequest::prefix(format!("{number}/"));
-    let answer: RangeResponse = RangeResponse { count: 1000, ..Default::default() };
+    let response: RangeResponse = RangeResponse { count: 1000, ..Default::default() };
     let most = crate::limits::MAX_CACHED_COUNTS / 2;
+
     for number in 0..most {
-        counts.record(&of(number), 5, &answer, ScanNotes::default());
+        counts.record(&of(number), 5, &response, ScanNotes::default());
     }
+
     // It was used recently, so entries that were not are evicted first.
     assert!(counts.lookup(&of(0).range, 5).is_some());
-    counts.record(&of(most), 5, &answer, ScanNotes::default());
+    counts.record(&of(most), 5, &response, ScanNotes::default());
     assert!(counts.lookup(&of(0).range, 9).is_some());
     assert_eq!(counts.lookup(&of(1).range, 5), None);
+
     // Entries for later pages evict only each other, not those of whole ranges.
     for number in 0..1000 {
         let kvs = vec![KeyValue { key: bytes(&key_of(number)), ..Default::default() }];
@@ -381,19 +410,23 @@ fn the_count_cache_is_bounded() {
         );
     }
     assert!(counts.lookup(&of(0).range, 5).is_some());
+
     let page = |number: usize| count_cache::range_after(&all().range, key_of(number).as_bytes());
     assert_eq!(counts.lookup(&page(1), 5), None);
     assert_eq!(counts.lookup(&page(999), 5).map(|known| known.count), Some(999));
+
     for revision in 6..20 {
-        counts.record(&of(0), revision, &answer, ScanNotes::default());
+        counts.record(&of(0), revision, &response, ScanNotes::default());
     }
     assert_eq!(counts.lookup(&of(0).range, 1).map(|known| known.revision), Some(16));
     assert!(counts.lookup(&of(most).range, 5).is_some());
+
     let long = RangeRequest::prefix(vec![b'k'; 10_000]);
-    counts.record(&long, 5, &answer, ScanNotes::default());
-    counts.record(&RangeRequest::key("k"), 5, &answer, ScanNotes::default());
+    counts.record(&long, 5, &response, ScanNotes::default());
+    counts.record(&RangeRequest::key("k"), 5, &response, ScanNotes::default());
     let few: RangeResponse = RangeResponse { count: 3, ..Default::default() };
     counts.record(&of(most + 1), 5, &few, ScanNotes::default());
+
     for range in [long.range, KeyRange::key("k"), of(most + 1).range] {
         assert_eq!(counts.lookup(&range, 5), None);
     }
@@ -407,30 +440,37 @@ fn members_agree(collect: bool) -> bool {
     bench.put("k015", &long("z")).unwrap();
     bench.put("short", "s").unwrap();
     bench.ask(Command::Compact { revision: 150 }).unwrap();
+
     let store = bench.machine.store().snapshot();
     let mut ahead = Bench::open(store);
     if collect {
         ahead.collect_all();
     }
+
     for number in 0..30 {
         ahead.put(&key_of(number), "more").unwrap();
     }
+
     let hash = |bench: &Bench, revision| {
         bench.view(|view| read::hash_kv(view, revision)).unwrap().unwrap()
     };
     assert_eq!(hash(&bench, 0), hash(&bench, bench.machine.revision()));
+
     let mut found = Vec::new();
     for revision in 150..=bench.machine.revision() {
         let (mine, other) = (hash(&bench, revision), hash(&ahead, revision));
-        assert_eq!((mine.revision, mine.compacted), (revision, 150));
+        assert_eq!(mine.revision, revision);
+        assert_eq!(mine.compacted, 150);
         if mine != other {
             return false;
         }
         found.push(mine.hash);
     }
+
     found.sort_unstable();
     found.dedup();
     assert_eq!(found.len() as i64, bench.machine.revision() - 149, "no two revisions look alike");
+
     true
 }
 
@@ -500,12 +540,14 @@ fn a_damaged_record_never_causes_a_wrong_response() {
         bench.put(key, &long(key)).unwrap();
     }
     bench.ask(delete(KeyRange::key("k2"))).unwrap();
+
     let requests: Vec<RangeRequest> = (0..=8)
         .flat_map(|revision| (0..4).map(move |limit| RangeRequest { revision, limit, ..all() }))
         .flat_map(|request| {
             [false, true].map(|count_only| RangeRequest { count_only, ..request.clone() })
         })
         .collect();
+
     let mut failures = 0;
     bench.view(|sound| {
         for table in [Table::Live, Table::Past, Table::Values] {
@@ -513,8 +555,8 @@ fn a_damaged_record_never_causes_a_wrong_response() {
                 let damaged = DamagedView(sound, table, pair.unwrap().0);
                 for request in &requests {
                     match read::range(&damaged, request) {
-                        Ok(answer) => {
-                            assert_eq!(Ok(answer), read::range(sound, request), "{request:?}")
+                        Ok(response) => {
+                            assert_eq!(Ok(response), read::range(sound, request), "{request:?}")
                         }
                         Err(_) => failures += 1,
                     }
@@ -522,6 +564,7 @@ fn a_damaged_record_never_causes_a_wrong_response() {
             }
         }
     });
+
     assert!(failures > 100, "{failures}");
 }
 

@@ -58,6 +58,7 @@ pub fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
 #[test]
 fn revoked_nodes_stay_revoked() {
     let (bench, _) = restored(before(), &plan(false));
+
     for (id, expect) in [
         (NodeId(2), NodeStanding::Known(Role::Client)),
         (NodeId(3), NodeStanding::Removed),
@@ -69,6 +70,7 @@ fn revoked_nodes_stay_revoked() {
     ] {
         assert_eq!(bench.standing(id.0), expect, "{id}");
     }
+
     let (predecessors, members, tokens) = bench.view(|view| {
         (
             read::predecessors(view).unwrap(),
@@ -153,17 +155,22 @@ fn newer_certificates_are_rejected_once_the_recorded_key_was_used() {
 fn the_revision_goes_up_and_history_is_gone() {
     let (mut bench, restored) = restored(before(), &plan(false));
     let revision = restored.before + 1000;
-    assert_eq!(
-        (restored.revision, bench.machine.revision(), bench.machine.compacted()),
-        (revision, revision, revision)
-    );
+
+    assert_eq!(restored.revision, revision);
+    assert_eq!(bench.machine.revision(), revision);
+    assert_eq!(bench.machine.compacted(), revision);
     assert!(restored.applied.term > 1 << 20 && restored.applied.conf.voters == [NEW]);
+
     let get = |revision| RangeRequest::key("k").at_revision(revision);
     let (_, found) = bench.view(|view| read::range(view, &get(0))).unwrap().unwrap();
-    assert_eq!((&found.kvs[0].value[..], found.kvs[0].version), (&b"4"[..], 5));
+    assert_eq!(&found.kvs[0].value[..], &b"4"[..]);
+    assert_eq!(found.kvs[0].version, 5);
+
     let old = bench.view(|view| read::range(view, &get(restored.before))).unwrap();
     assert!(matches!(old, Err(Rejection::Compacted { .. })), "{old:?}");
+
     assert_eq!(bench.view(read::alarms).unwrap(), []);
+
     // The new cluster works normally: it applies entries and removes compacted versions.
     bench.put("k", "new").unwrap();
     assert_eq!(bench.machine.revision(), revision + 1);
@@ -184,7 +191,9 @@ fn without_the_data_keys_the_old_trust_state_is_replaced() {
             read::predecessors(view).unwrap(),
         )
     });
-    assert_eq!((trusted.roots, sealing.active, sealing.unlock), (vec![authority(9)], 5, None));
+    assert_eq!(trusted.roots, vec![authority(9)]);
+    assert_eq!(sealing.active, 5);
+    assert_eq!(sealing.unlock, None);
     assert_eq!(predecessors, []);
 }
 
@@ -235,14 +244,13 @@ fn the_number_of_former_clusters_is_limited() {
     for number in 0..20u64 {
         let id = NodeId(70 + number);
         let mut next = RestoreOptions { cluster: ClusterId(200 + number), ..plan(false) };
-        (next.member.id, next.node.id) = (id, id);
+        next.member.id = id;
+        next.node.id = id;
         bench = restored(bench, &next).0;
     }
-    let known = bench.view(|view| read::predecessors(view)).unwrap();
-    assert_eq!(
-        (known.len(), known.last()),
-        (crate::limits::MAX_PREDECESSORS, Some(&ClusterId(218)))
-    );
+    let predecessors = bench.view(|view| read::predecessors(view)).unwrap();
+    assert_eq!(predecessors.len(), crate::limits::MAX_PREDECESSORS);
+    assert_eq!(predecessors.last(), Some(&ClusterId(218)));
 }
 
 #[test]
@@ -250,7 +258,8 @@ fn the_limits_on_the_history_stay() {
     let (mut bench, retention) = (before(), Retention::UNLIMITED.revisions(77));
     bench.ask(Command::Retention(RetentionChange::Set(retention))).unwrap();
     let usage = restored(bench, &plan(false)).0.view(read::history_usage).unwrap();
-    assert_eq!((usage.retention, usage.bytes), (retention, 0));
+    assert_eq!(usage.retention, retention);
+    assert_eq!(usage.bytes, 0);
 }
 
 /// Workers that are newer than the backup are asked for their tasks only if this fence is closed.

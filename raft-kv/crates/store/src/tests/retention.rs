@@ -77,7 +77,8 @@ fn members_compact_alike_however_they_group_entries() {
         one_by_one.collect_all();
     }
     assert!(at_once.machine.compacted() > 20);
-    assert_eq!((at_once.hash(), usage(&at_once)), (one_by_one.hash(), usage(&one_by_one)));
+    assert_eq!(at_once.hash(), one_by_one.hash());
+    assert_eq!(usage(&at_once), usage(&one_by_one));
 }
 
 /// A history whose last revision alone exceeds the limit, and the revision before that one.
@@ -147,13 +148,16 @@ fn points_keep_more_and_are_reported() {
         now: 1,
     };
     bench.ask(Command::Point(point)).unwrap();
+
     bench.ask(put_bytes("k", 1)).unwrap();
     for _ in 0..24 {
         bench.ask(put_bytes("k", MIB / 2)).unwrap();
     }
+
     assert_eq!(usage(&bench).holding_points, 1);
     bench.ask(passed(1, 0)).unwrap();
     assert!(usage(&bench).bytes <= MIN_HISTORY_BYTES && !is_due(&bench));
+
     bench.collect_all();
     assert_eq!(bench.get("k", 2).unwrap().value.len(), 600);
 }
@@ -192,22 +196,27 @@ fn the_given_number_of_revisions_is_kept() {
 fn the_age_adds_up_over_leaders_and_restarts() {
     let mut bench = Bench::new();
     bench.ask(set(Retention::UNLIMITED.age(Duration::from_secs(100)))).unwrap();
+
     let is_report_due = |bench: &Bench, millis| {
         bench.view(|view| read::is_time_report_due(view, Duration::from_millis(millis))).unwrap()
     };
     assert!(!is_report_due(&bench, 5000), "there is no history");
+
     // Each leader writes one revision and reports one second.
     for term in 2..300 {
         bench.reopen();
         bench.term = term;
         bench.put("k", "v").unwrap();
+
         assert!(is_report_due(&bench, 1000) && !is_report_due(&bench, 999));
         bench.ask(passed(term, 1)).unwrap();
         bench.ask(passed(term - 1, 1000)).unwrap();
+
         let (revision, compacted) = (bench.machine.revision(), bench.machine.compacted());
         let kept = if revision < 102 { -1..=-1 } else { revision - 105..=revision - 100 };
         assert!(kept.contains(&compacted), "{compacted} at {revision}");
     }
+
     for _ in 0..2 {
         bench.ask(passed(bench.term, 100)).unwrap();
     }

@@ -55,29 +55,35 @@ impl RotationTest {
         let mut random = StdRng::seed_from_u64(seed);
         let mut bench = Bench::new();
         let mut ids = vec![VOTER];
+
         for number in 0..random.random_range(2..5) {
             let id = NodeId(20 + number);
             let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
             bench
                 .trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 })
                 .unwrap();
+
             let record = member(id, &format!("m{number}"));
             let after = ConfState { voters: ids.clone(), learners: vec![id] };
             bench.configure(ConfChange::AddLearner(record), after);
+
             ids.push(id);
             let after = ConfState { voters: ids.clone(), ..ConfState::default() };
             bench.configure(ConfChange::Promote(id), after);
         }
+
         // A client that never returns.
         let node = CertifiedNode {
             expires: until(5000),
             ..certified(NodeId(90), Role::Client, "gone", digest(1))
         };
         bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 }).unwrap();
+
         let view = bench.view(read::trusted).unwrap();
         let leaf = Leaf { root: digest(1), crossed_by: None };
         let member = |id| Member { id, up: true, view: view.clone(), leaf, excluded: false };
         let members = ids.into_iter().map(member).collect();
+
         Self { bench, members, random, now: 10, roots: 1, crossed: vec![leaf], settled: 0 }
     }
 
@@ -139,15 +145,18 @@ impl RotationTest {
         let introducing =
             view.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
         let id = member.id;
+
         // The member may never have received its last certificate.
         let record = self.bench.view(|view| read::node(view, id)).unwrap();
         let given = record.is_some_and(|record| record.issuer == wanted);
         if given && member.leaf.root == wanted && !back || introducing {
             return;
         }
+
         let record = certified(id, Role::Manager, "m", wanted);
         let issued =
             self.propose(TrustChange::Issue { node: record.into(), renewal: true, now: self.now });
+
         // The response may be lost, and the member asks again.
         if issued && self.chance(85) {
             let crossed_by = self.cross_of(wanted);
@@ -194,20 +203,24 @@ impl RotationTest {
             "t1".to_owned(),
             SealedSecret(Bytes::from(vec![self.roots, self.settled as u8])),
         )];
+
         let quorum = |target| {
             let moved = self.members.iter().filter(|member| member.leaf.root == target).count();
             moved > self.members.len() / 2
         };
         let target = before.rotation.as_ref().map(|it| it.target);
         let moved = target.is_some_and(quorum);
+
         let secret = |world: &Self| {
             world.bench.view(|view| read::token(view, "t1")).unwrap().unwrap().secret
         };
         let old = secret(self);
+
         if !self.propose(TrustChange::Settle { id, tokens, now }) {
             return;
         }
         self.settled += 1;
+
         let rotation = before.rotation.expect("one was under way");
         assert!(moved, "it settled before a quorum had moved");
         let all = self.members.iter().all(|member| member.leaf.root == rotation.target);
@@ -217,6 +230,7 @@ impl RotationTest {
         );
         assert_eq!(self.trusted().roots.len(), 1, "only the target root is trusted");
         assert!(rotation.aborting || secret(self) != old, "tokens have new secrets");
+
         (0..self.members.len()).for_each(|at| self.update_excluded(at));
         let mut pending = self.members.iter().filter(|member| member.leaf.root != rotation.target);
         assert!(
@@ -227,6 +241,7 @@ impl RotationTest {
 
     fn step(&mut self) {
         self.now += self.random.random_range(0..4);
+
         for at in 0..self.members.len() {
             if self.chance(4) {
                 self.members[at].up ^= true;
@@ -234,6 +249,7 @@ impl RotationTest {
             if !self.members[at].up {
                 continue;
             }
+
             if self.chance(60) {
                 self.members[at].view = self.trusted();
             }
@@ -241,12 +257,14 @@ impl RotationTest {
                 self.renew(at);
             }
         }
+
         let seen: Vec<_> = self.seen();
         for (id, root) in seen {
             if self.chance(40) {
                 self.propose(verified(vec![(id, root)]));
             }
         }
+
         match self.random.random_range(0..100) {
             0..6 => self.rotate(),
             6..8 => {
@@ -256,6 +274,7 @@ impl RotationTest {
             8..60 => self.drive(),
             _ => {}
         }
+
         self.check();
     }
 
@@ -274,6 +293,7 @@ impl RotationTest {
     fn check(&self) {
         let now = self.trusted();
         assert!(!now.roots.is_empty(), "there is always a trusted root");
+
         let alive: Vec<_> =
             self.members.iter().filter(|member| member.up && !member.excluded).collect();
         for one in &alive {
@@ -287,6 +307,7 @@ impl RotationTest {
                 );
             }
         }
+
         if now.rotation.is_none() {
             // Certificates issued with a revoked key are never accepted.
             for leaf in self.crossed.iter().filter(|leaf| leaf.root != now.active_root().digest) {
@@ -299,29 +320,36 @@ impl RotationTest {
 /// Simulates one cluster with this seed. Panics if a guarantee is violated.
 pub fn run(seed: u64) {
     let mut world = RotationTest::new(seed);
+
     for _ in 0..STEPS {
         world.step();
     }
+
     // All members return and no other rotation starts, so the rotation must end.
     for member in &mut world.members {
         member.up = true;
     }
+
     for _ in 0..400 {
         world.now += 1;
         for at in 0..world.members.len() {
             world.members[at].view = world.trusted();
             world.renew(at);
         }
+
         for (id, root) in world.seen() {
             world.propose(verified(vec![(id, root)]));
         }
+
         world.drive();
         world.check();
+
         if world.trusted().rotation.is_none() && world.members.iter().all(|member| !member.excluded)
         {
             return;
         }
     }
+
     panic!("a rotation never ends, or a node does not come back: {:?}", world.trusted());
 }
 

@@ -154,6 +154,7 @@ pub fn run(seed: u64) {
     // The keys on each voter's disk. There is only one voter here.
     let mut disks: BTreeMap<NodeId, BTreeSet<DataKeyId>> =
         BTreeMap::from([(VOTER, BTreeSet::from([1]))]);
+
     for step in 0..60 {
         let sealing = bench.sealing();
         let key = (1..=sealing.newest + 1).choose(&mut random).unwrap();
@@ -187,10 +188,12 @@ pub fn run(seed: u64) {
                 Ok(CommandResponse::Done)
             }
         };
+
         // Members delete keys that the state no longer needs.
         let sealing = bench.sealing();
         let disk = disks.get_mut(&VOTER).unwrap();
         disk.retain(|id| *id >= sealing.old.unwrap_or(sealing.active));
+
         let secrets = bench.view(crate::trust::secrets).unwrap();
         for (place, secret) in secrets.iter().filter(|(_, secret)| secret.key().is_some()) {
             assert!(disk.contains(&secret.key().unwrap()), "{place:?} can't be opened by {disk:?}");

@@ -49,6 +49,7 @@ fn change(bench: &mut Bench, class: StateClass, round: u8) {
         StateClass::Settings => vec![Command::Quota { bytes: Some(1_000_000 + u64::from(round)) }],
         StateClass::History => vec![put("old", "1"), put("old", "2")],
     };
+
     for command in commands {
         bench.ask(command).unwrap();
     }
@@ -110,7 +111,8 @@ fn ask(command: Command) -> impl FnOnce(&mut Bench) -> Result<(), Rejection> {
 
 /// What `operation` really does with `class`.
 fn observed_effect(operation: Operation, class: StateClass) -> Effect {
-    let shown = |is_shown| if is_shown { Effect::Shown } else { Effect::Omitted };
+    let effect = |is_shown| if is_shown { Effect::Shown } else { Effect::Omitted };
+
     match operation {
         Operation::Rollback => effect_of(class, ask(rollback("p", None, 2))),
         Operation::Undo => effect_of(class, |bench| {
@@ -138,12 +140,12 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
             change(&mut bench, class, 1);
             let page =
                 bench.view(|view| read::changes(view, &HistoryRequest::new(KeyRange::all())));
-            shown(!page.unwrap().unwrap().changes.is_empty())
+            effect(!page.unwrap().unwrap().changes.is_empty())
         }
         Operation::Watch => {
             let mut bench = Bench::new();
             change(&mut bench, class, 1);
-            shown(!bench.history(1).unwrap().is_empty())
+            effect(!bench.history(1).unwrap().is_empty())
         }
         Operation::Restore => effect_of(class, |bench| {
             StateMachine::restore(bench.machine.store(), &restore::plan(false)).unwrap()?;
@@ -200,15 +202,18 @@ fn every_operation_does_what_the_table_says() {
 #[test]
 fn a_rollback_and_its_preview_name_what_they_keep() {
     let (mut bench, _) = changed_twice(StateClass::UserData);
+
     for class in [StateClass::Observed, StateClass::Control] {
         change(&mut bench, class, 2);
     }
+
     let holder = [
         Command::LeaseRevoke { id: 1 },
         Command::LeaseGrant { id: 2, ttl: 60 },
         put_leased("lock2", 2),
     ];
     bench.entries(&[holder.to_vec()]);
+
     let page =
         bench.view(|view| read::diff(view, &DiffRequest::since_point("p", None))).unwrap().unwrap();
     let kept: Vec<_> =
@@ -216,15 +221,22 @@ fn a_rollback_and_its_preview_name_what_they_keep() {
     let expected =
         [(FENCE, "control"), ("_rk/s/task", "observed"), ("lock", "leased"), ("lock2", "leased")];
     assert_eq!(kept, expected.map(|(key, class)| (key.to_owned(), class)));
+
     let counts = KeptCounts { leased: 2, observed: 1, control: 1 };
-    assert_eq!((page.changes.len(), page.counts.differing(), page.counts.kept), (1, 1, counts));
+    assert_eq!(page.changes.len(), 1);
+    assert_eq!(page.counts.differing(), 1);
+    assert_eq!(page.counts.kept, counts);
+
     let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) =
         bench.ask(rollback("p", None, 2))
     else {
         panic!("the rollback has failed");
     };
-    assert_eq!((done.events, done.kept), (1, counts));
-    assert_eq!((bench.get("lock", 0), bench.get("lock2", 0).map(|kv| kv.lease)), (None, Some(2)));
+    assert_eq!(done.events, 1);
+    assert_eq!(done.kept, counts);
+
+    assert_eq!(bench.get("lock", 0), None);
+    assert_eq!(bench.get("lock2", 0).map(|kv| kv.lease), Some(2));
 }
 
 #[test]
@@ -247,7 +259,9 @@ fn no_writer_lowers_or_deletes_a_fence() {
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.entries(&[vec![fence(FENCE, 500), fence("_rk/f", 2)]]);
     let before = bench.range(&RangeRequest::prefix("_rk/f")).unwrap();
+
     let Command::Put(higher) = fence(FENCE, 501) else { unreachable!() };
+
     for command in [
         fence(FENCE, 499),
         fence(FENCE, 500),
@@ -262,10 +276,10 @@ fn no_writer_lowers_or_deletes_a_fence() {
     ] {
         assert!(bench.ask(command.clone()).is_err(), "{command:?}");
     }
-    assert_eq!(
-        (before.kvs.len(), bench.range(&RangeRequest::prefix("_rk/f")).unwrap()),
-        (2, before.clone())
-    );
+
+    assert_eq!(before.kvs.len(), 2);
+    assert_eq!(bench.range(&RangeRequest::prefix("_rk/f")).unwrap(), before.clone());
+
     assert!(bench.ask(Command::Put(higher)).is_ok() && bench.ask(fence("_rk/f", 3)).is_ok());
 }
 

@@ -67,10 +67,10 @@ fn a_restore_treats_a_token_that_was_used_up_as_revoked() {
         check(bench, create("t", Role::Worker, 100, Some(1), 1), Ok(()));
     }
     check(&mut later, enroll(2, Role::Worker, "t", 2), Ok(()));
-    let found =
+    let revocations =
         then.view(|then| later.view(|later| crate::archive::later_revocations(then, later, true)));
     assert_eq!(
-        Vec::from_iter(found.unwrap().into_iter().map(|it| it.what)),
+        Vec::from_iter(revocations.unwrap().into_iter().map(|it| it.what)),
         ["join token \"t\" was used up"]
     );
 }
@@ -135,9 +135,9 @@ fn a_restore_does_not_keep_a_later_readmission() {
     let (issuer, key) = (RootDigest([2; 32]), KeyDigest([5; 32]));
     let node = CertifiedNode { issuer, key, ..bench.node(2).unwrap() };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 49 }).unwrap();
-    let found =
+    let revocations =
         then.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
-    assert!(found.unwrap().is_empty());
+    assert!(revocations.unwrap().is_empty());
 }
 
 #[test]
@@ -167,8 +167,8 @@ fn a_renewal_gives_no_other_rights() {
         check(&mut bench, issue(id, first.clone(), false), Ok(()));
         for other in [IssuedFor::Administrator, IssuedFor::Anyone] {
             check(&mut bench, issue(id, other, true), Ok(()));
-            let found = bench.node(id).unwrap();
-            assert_eq!(found.issued_for, first);
+            let node = bench.node(id).unwrap();
+            assert_eq!(node.issued_for, first);
         }
     }
 }
@@ -216,6 +216,7 @@ proptest! {
     ) {
         let mut bench = Bench::new();
         bench.ask(create("t", Role::Worker, expires, Some(uses), 0)).unwrap();
+
         let mut left = uses;
         for (number, (what, now)) in steps.into_iter().enumerate() {
             let id = 100 + number as u64;
@@ -231,6 +232,7 @@ proptest! {
                     left -= u64::from(good);
                 }
             }
+
             prop_assert_eq!(stored(&bench, "t").unwrap().uses, Some(left));
         }
     }

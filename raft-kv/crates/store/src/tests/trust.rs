@@ -176,6 +176,7 @@ impl Model {
                 {
                     return false;
                 }
+
                 self.trust_revision += 1;
                 self.roots.push(number);
                 let (id, target) = (*id, number);
@@ -203,6 +204,7 @@ impl Model {
                 let Some(moving) = self.moving.as_mut().filter(can_abort) else {
                     return false;
                 };
+
                 let id = moving.id + 1;
                 self.trust_revision += 1;
                 *moving = ModelRotation {
@@ -231,6 +233,7 @@ impl Model {
                 if self.tokens.contains_key(id) {
                     return false;
                 }
+
                 self.tokens.retain(|_, token| {
                     to_seconds_or_max(token.expires) > *now && token.uses != Some(0)
                 });
@@ -277,9 +280,11 @@ impl Model {
         if !self.may_settle(now) {
             return false;
         }
+
         self.moving = None;
         self.trust_revision += 1;
         self.revoked_keys.retain(|_, until| *until > now);
+
         if moving.aborting {
             let crossed = self.roots.iter().filter(|root| **root != moving.target);
             self.revoked_keys.extend(crossed.map(|root| (*root, now + REVOCATION)));
@@ -287,10 +292,12 @@ impl Model {
             self.tokens.retain(|id, _| new.iter().any(|(named, _)| named == id));
             for (id, secret) in new {
                 if let Some(token) = self.tokens.get_mut(id) {
-                    (token.secret, token.created) = (secret.clone(), from_seconds(now));
+                    token.secret = secret.clone();
+                    token.created = from_seconds(now);
                 }
             }
         }
+
         let uses = |node: &Node, root: u8| node.issuer == root || node.verified == Some(root);
         self.replaced.retain(|root| self.nodes.values().any(|node| uses(node, *root)));
         let replaced = std::mem::replace(&mut self.roots, vec![moving.target]).into_iter().rev();
@@ -298,6 +305,7 @@ impl Model {
         let mut known = BTreeSet::from([moving.target]);
         self.replaced.retain(|root| !moving.stolen && known.insert(*root));
         self.replaced.truncate(crate::limits::MAX_MISSED_ROTATIONS);
+
         true
     }
 
@@ -306,6 +314,7 @@ impl Model {
         if issuer != self.issuing() || self.revoked.contains_key(&id) {
             return false;
         }
+
         self.remove_expired(now);
         let known = self.nodes.get(&id).cloned();
         let fits = match &known {
@@ -314,20 +323,24 @@ impl Model {
         };
         let came_with = known.as_ref().map(|known| known.token.clone());
         let pays = !node.token.is_empty();
+
         let accepted = |root: &u8| self.roots.contains(root) || self.replaced.contains(root);
         let excluded = |known: &Node| {
             let uses_lost_root =
                 known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
             (!accepted(&known.issuer) || uses_lost_root) && known.readmit <= now
         };
+
         let returns = pays
             || known.as_ref().is_some_and(|it| it.role == Role::Worker && !accepted(&it.issuer));
         if !fits || returns && known.as_ref().is_some_and(excluded) {
             return false;
         }
+
         if pays && !self.take(&node.token, node.role, now) {
             return false;
         }
+
         // Verifications with another root do not count for the new certificate.
         let verified = known.as_ref().and_then(|known| match known.issuer == issuer {
             true => known.verified,
@@ -335,11 +348,13 @@ impl Model {
         });
         let verified = verified
             .filter(|root| !returns || self.roots.contains(root) || self.replaced.contains(root));
+
         let token = came_with.unwrap_or(node.token.clone());
         let (role, serial, ends) =
             (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
         let unconfirmed = node.previous_key.is_some();
         let node = Node { role, issuer, serial, verified, unconfirmed, ends, token, readmit: 0 };
+
         self.nodes.insert(id, node);
         true
     }
@@ -350,14 +365,18 @@ impl Model {
         let roots: Vec<u8> = trusted.roots.iter().map(|root| root.digest.0[0]).collect();
         prop_assert!(!roots.is_empty(), "never zero roots");
         prop_assert_eq!(&roots, &self.roots);
+
         let replaced: Vec<u8> = trusted.replaced.iter().map(|root| root.digest.0[0]).collect();
         prop_assert_eq!(&replaced, &self.replaced);
+
         prop_assert_eq!(trusted.trust_revision, self.trust_revision);
         let moving = trusted.rotation.as_ref().map(|it| (it.id, it.target.0[0], it.aborting));
         prop_assert_eq!(moving, self.moving.as_ref().map(|it| (it.id, it.target, it.aborting)));
+
         let revoked_keys: BTreeMap<u8, i64> =
             trusted.revoked_keys.iter().map(|(key, at)| (key.0[0], *at)).collect();
         prop_assert_eq!(&revoked_keys, &self.revoked_keys);
+
         let number = |root: &RootDigest| root.0[0];
         let nodes = bench.view(read::nodes).unwrap().into_iter().map(|it| {
             let (issuer, verified) = (number(&it.issuer), it.verified.as_ref().map(number));
@@ -379,8 +398,10 @@ impl Model {
             )
         });
         prop_assert_eq!(nodes.collect::<BTreeMap<_, _>>(), self.nodes.clone());
+
         let tokens: BTreeMap<_, _> = bench.view(read::tokens).unwrap().into_iter().collect();
         prop_assert_eq!(&tokens, &self.tokens);
+
         for id in NODES {
             let revoked = bench.view(|view| read::revocation(view, NodeId(id))).unwrap();
             prop_assert_eq!(revoked.map(|it| it.until), self.revoked.get(&id).copied());
@@ -391,6 +412,7 @@ impl Model {
             };
             prop_assert_eq!(bench.standing(id), standing);
         }
+
         Ok(())
     }
 }
@@ -405,9 +427,11 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
         [Role::Client, Role::Worker][pick(b / 8, 8) / 7]
     };
     let token = TOKENS[pick(b, TOKENS.len())].to_owned();
+
     let meant = model.moving.as_ref().map_or(1, |moving| moving.id);
     let meant = if c % 8 == 0 { meant + 1 } else { meant };
     let secret = SealedSecret(format!("s{a}{b}{c}").into());
+
     match kind % 32 {
         0 | 1 => TrustChange::Rotate {
             // Sometimes the proposer had not seen the last change.
@@ -586,18 +610,22 @@ fn after_missed_rotation(stolen: bool) -> (bool, bool, bool) {
     let client = certified(NodeId(20), Role::Client, "", root(1));
     let client = CertifiedNode { expires: until(1000), is_restored: true, ..client };
     bench.trust(TrustChange::Issue { node: client.into(), renewal: false, now: 0 }).unwrap();
+
     begin(&mut bench, 2, stolen, 50);
     for id in [7, 8] {
         renew(&mut bench, id, 2);
         shown(&mut bench, id, 2);
     }
+
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+
     // An excluded node can't use a key from after a backup, whether the restore came first or last.
     let copy = Bench::open(bench.machine.store().snapshot());
     let (restored, _) = super::restore::restored(copy, &super::restore::plan(false));
     for client in [bench.node(20).unwrap(), restored.node(20).unwrap()] {
         assert_eq!(client.may_have_renewed_to(&KeyDigest([6; 32]), from_seconds(900)), !stolen);
     }
+
     let trusted = bench.trusted();
     assert!(trusted.replaced.iter().all(|root| root.key.is_none()), "replaced roots sign nothing");
     let admitted = bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok();
@@ -618,17 +646,23 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_compromi
         renew(&mut bench, id, 2);
         shown(&mut bench, id, 2);
     }
+
     let (key, previous_key) = (KeyDigest([5; 32]), Some(KeyDigest([4; 32])));
     let record = certified(NodeId(9), Role::Manager, "", root(2));
     let node = CertifiedNode { expires: until(1000), key, previous_key, ..record };
     let with_token = CertifiedNode { token: "t1".into(), ..node.clone() };
+
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+
     let status = raft_kv_types::CaStatus { digests: vec![root(2)], ..Default::default() };
     let excluded = |bench: &Bench| [7, 8, 9].map(|id| status.is_excluded(&bench.node(id).unwrap()));
     assert_eq!(excluded(&bench), [false, false, true]);
-    let back = bench.trust(TrustChange::Issue { node: with_token.into(), renewal: true, now: 51 });
-    assert!(back.unwrap_err().to_string().contains("raft-kv node readmit"));
+
+    let result =
+        bench.trust(TrustChange::Issue { node: with_token.into(), renewal: true, now: 51 });
+    assert!(result.unwrap_err().to_string().contains("raft-kv node readmit"));
+
     // It has received the certificate after all.
     assert!(bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok());
     bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(9), key)], now: 51 }).unwrap();
@@ -662,6 +696,7 @@ fn no_abort_returns_to_a_stolen_root() {
 fn a_replaced_root_is_kept_while_a_node_has_its_certificate() {
     let mut bench = three_voters();
     let rotations = [(2, &[7, 8][..], &[1][..]), (3, &[7, 8], &[2, 1]), (4, &[7, 8, 9], &[3])];
+
     for (number, moved, expect) in rotations {
         let id = bench.trusted().trust_revision + 1;
         let change = TrustChange::Rotate {
@@ -673,10 +708,12 @@ fn a_replaced_root_is_kept_while_a_node_has_its_certificate() {
         };
         bench.trust(change).unwrap();
         bench.trust(TrustChange::Reissue { id }).unwrap();
+
         for member in moved {
             renew(&mut bench, *member, number);
             shown(&mut bench, *member, number);
         }
+
         bench.trust(TrustChange::Settle { id, tokens: Vec::new(), now: 50 }).unwrap();
         let replaced: Vec<u8> =
             bench.trusted().replaced.iter().map(|root| root.digest.0[0]).collect();
@@ -760,8 +797,10 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
     const ROUNDS: u64 = 100;
     const EACH: u64 = 100;
     const LIFE: i64 = 10;
+
     let mut bench = three_voters();
     let (mut most, before) = (0, bench.records(Table::Trust));
+
     for round in 0..ROUNDS {
         let now = 10 + round as i64;
         let node = |at: u64| {
@@ -771,11 +810,13 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
                 ..certified(id, Role::Client, "c", root(1))
             }
         };
+
         let join =
             |at| Command::Trust(TrustChange::Issue { node: node(at).into(), renewal: false, now });
         let leave = |at| Command::Trust(TrustChange::NodeRemove { id: node(at).id, now });
         // A few nodes are never removed.
         let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).collect();
+
         let result = bench.entries(&[commands]);
         assert!(result.outcomes.iter().all(|outcome| outcome.result.is_ok()), "round {round}");
         most = most.max(bench.records(Table::Trust));
@@ -783,11 +824,13 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
     // Each removed node leaves at most a record or a revocation, and an entry in the expiry index,
     // until its certificate would have expired.
     let bound = before + 1 + 2 * (LIFE as usize + 2) * EACH as usize;
+
     assert!(
         most <= bound,
         "{most} records at most, of {} joins; {bound} are explained",
         ROUNDS * EACH
     );
+
     for step in 0..=(bound / 64) as i64 {
         bench.trust(TrustChange::RemoveExpired { now: 5000 + step }).unwrap();
     }

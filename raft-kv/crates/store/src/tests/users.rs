@@ -119,15 +119,19 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     let b = &mut bench;
     let (root, role) = (|| String::from("root"), || String::from("r"));
     assert_eq!(b.revision_of_auth(), 1);
+
     check(b.auth(enable()), AuthRejection::RootMissing);
     check(b.auth(user_add("")), AuthRejection::UserEmpty);
     check(b.auth(role_add("")), AuthRejection::RoleEmpty);
+
     b.auth_ok([user_add("root")]);
     check(b.auth(user_add("root")), AuthRejection::UserExists);
     check(b.auth(enable()), AuthRejection::RootRoleMissing);
+
     // The role `root` needs no record.
     b.auth_ok([user_grant("root", "root"), user_grant("root", "root"), role_add("r")]);
     assert_eq!(b.revision_of_auth(), 4, "a repeated grant changes nothing");
+
     check(b.auth(role_add("r")), AuthRejection::RoleExists);
     check(b.auth(user_grant("nobody", "r")), AuthRejection::UserNotFound);
     check(b.auth(user_grant("root", "none")), AuthRejection::RoleNotFound);
@@ -141,12 +145,14 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
         b.auth(RoleRevoke { role: role(), range: key("k") }),
         AuthRejection::PermissionNotGranted,
     );
+
     for nothing in [span("b", "a"), span("a", "a"), span("", "b"), key("")] {
         check(
             b.auth(role_grant("r", PermissionKind::Read, nothing)),
             AuthRejection::InvalidAuthManagement,
         );
     }
+
     b.auth_ok([
         role_grant("r", PermissionKind::Read, span("b", "c")),
         role_grant("r", PermissionKind::Write, key("b")),
@@ -155,17 +161,19 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     ]);
     let view = b.view(|view| auth::query(view, &AuthQuery::Role("r".into()))).unwrap().unwrap();
     let AuthQueryResponse::Permissions(held) = view else { panic!("{view:?}") };
-    let held: Vec<_> = held.into_iter().map(|one| (one.kind, one.range)).collect();
+    let permissions: Vec<_> = held.into_iter().map(|one| (one.kind, one.range)).collect();
     let expect = [
         (PermissionKind::Read, key("a")),
         (PermissionKind::Write, key("b")),
         (PermissionKind::ReadWrite, span("b", "c")),
     ];
-    assert_eq!(held, expect, "by range; the same range again replaces the kind");
+    assert_eq!(permissions, expect, "by range; the same range again replaces the kind");
+
     b.auth_ok([user_add("z"), user_add("a"), user_grant("a", "r"), enable(), enable()]);
     check(b.auth(UserDelete { name: root() }), AuthRejection::InvalidAuthManagement);
     check(b.auth(UserRevoke { name: root(), role: root() }), AuthRejection::InvalidAuthManagement);
     check(b.auth(RoleDelete { role: root() }), AuthRejection::InvalidAuthManagement);
+
     let ask = |b: &Bench, query: AuthQuery| b.view(|view| auth::query(view, &query)).unwrap();
     let names = |names: &[&str]| {
         Ok(AuthQueryResponse::Names(names.iter().map(ToString::to_string).collect()))
@@ -173,6 +181,7 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     assert_eq!(ask(b, AuthQuery::Users), names(&["a", "root", "z"]));
     assert_eq!(ask(b, AuthQuery::Roles), names(&["r"]));
     assert_eq!(ask(b, AuthQuery::User("a".into())), names(&["r"]));
+
     b.auth_ok([RoleDelete { role: role() }]);
     assert_eq!(ask(b, AuthQuery::User("a".into())), names(&[]), "a role goes from its users too");
     assert_eq!(
@@ -183,12 +192,14 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
         ask(b, AuthQuery::User("x".into())),
         Err(Rejection::Auth(AuthRejection::UserNotFound))
     );
+
     b.auth_ok([Disable, Disable, UserDelete { name: root() }]);
     let revision = b.revision_of_auth();
     assert_eq!(
         ask(b, AuthQuery::Status),
         Ok(AuthQueryResponse::Status { enabled: false, revision })
     );
+
     b.reopen();
     assert_eq!(ask(b, AuthQuery::Users), names(&["a", "z"]));
 }
@@ -199,19 +210,25 @@ fn a_password_is_a_hash_and_a_user_without_one_stays_so() {
     let long = "x".repeat(MAX_AUTH_NAME_BYTES + 1);
     let clear = PasswordHash::Clear(HASH.to_owned());
     let unsealed = PasswordHash::Sealed(SealedSecret(bytes(HASH)));
+
     for bad in [clear, unsealed, PasswordHash::Sealed(sealed(&"x".repeat(300)))] {
         let change = AuthChange::UserAdd { name: "u".into(), password: Some(bad) };
         assert!(matches!(bench.auth(change), Err(Rejection::Invalid { .. })));
     }
+
     assert!(matches!(bench.auth(user_add(&long)), Err(Rejection::Invalid { .. })));
     let short = AuthChange::Enable { token_key: SealedSecret(bytes("short")) };
     assert!(matches!(bench.auth(short), Err(Rejection::Invalid { .. })));
+
     let password = |name: &str| AuthChange::UserPassword { name: name.into(), password: hash() };
     bench.auth_ok([AuthChange::UserAdd { name: "p".into(), password: hash() }, user_add("c")]);
     bench.auth_ok([password("p"), password("c")]);
+
     let user = |name| bench.view(|view| auth::user(view, name)).unwrap().unwrap();
-    assert_eq!((user("p").password, user("c").password), (Some(sealed(HASH)), None));
-    assert_eq!((user("p").password_revision, user("c").password_revision), (4, 5));
+    assert_eq!(user("p").password, Some(sealed(HASH)));
+    assert_eq!(user("c").password, None);
+    assert_eq!(user("p").password_revision, 4);
+    assert_eq!(user("c").password_revision, 5);
 }
 
 #[test]
@@ -239,6 +256,7 @@ fn clients_are_no_administrators() {
     bench.put("k", "1").unwrap();
     bench.auth_ok([user_add("root"), user_grant("root", "root")]);
     let by = |caller: Caller, command: &Command| by_caller(caller, command.clone());
+
     for command in [
         Command::Auth(user_add("x")),
         Command::Auth(enable()),
@@ -253,6 +271,7 @@ fn clients_are_no_administrators() {
             check(bench.ask(by(caller, &command)), AuthRejection::NotAdministrator);
         }
     }
+
     for command in [
         put("k", "2"),
         delete(key("k")),
@@ -263,9 +282,10 @@ fn clients_are_no_administrators() {
         points::rollback("p", None, 2),
         Command::Compact { revision: 2 },
     ] {
-        let done = bench.ask(by(Caller::Anonymous, &command));
-        assert!(done.is_ok(), "{command:?}: {done:?}");
+        let result = bench.ask(by(Caller::Anonymous, &command));
+        assert!(result.is_ok(), "{command:?}: {result:?}");
     }
+
     assert!(bench.ask(by(Caller::Administrator, &Command::Auth(user_add("x")))).is_ok());
 }
 
@@ -275,6 +295,7 @@ fn clients_are_no_administrators() {
 fn clients_cannot_remove_tasks_and_state() {
     let mut bench = Bench::new();
     let by = |caller: Caller, command: &Command| by_caller(caller, command.clone());
+
     bench.ask(points::create("before", None, 1)).unwrap();
     for (lease, key) in [(1, "_rk/a/7"), (2, "k")] {
         bench.ask(Command::LeaseGrant { id: lease, ttl: 60 }).unwrap();
@@ -282,6 +303,7 @@ fn clients_cannot_remove_tasks_and_state() {
     }
     bench.put("_rk/o/service/1", "v").unwrap();
     bench.ask(points::create("with", None, 1)).unwrap();
+
     let everything = DeleteRequest::new(KeyRange::all());
     let inner = Txn { failure: vec![TxnOp::Delete(everything)], ..Txn::default() };
     for command in [
@@ -297,17 +319,19 @@ fn clients_cannot_remove_tasks_and_state() {
             check(bench.ask(by(caller, &command)), AuthRejection::ReservedKeys);
         }
     }
+
     for command in [
         points::rollback("before", Some(bytes("k")), 2),
         delete(span("a", "z")),
         delete(key("_rk")),
         Command::LeaseRevoke { id: 2 },
     ] {
-        let done = bench.ask(by(Caller::Anonymous, &command));
-        assert!(done.is_ok(), "{command:?}: {done:?}");
+        let result = bench.ask(by(Caller::Anonymous, &command));
+        assert!(result.is_ok(), "{command:?}: {result:?}");
     }
     assert!(bench.get("_rk/a/7", 0).is_some());
     assert!(bench.ask(by(Caller::Administrator, &delete(KeyRange::all()))).is_ok());
+
     // Without tasks and state, clients can delete everything, but not restore old tasks and state.
     bench.put("k", "v").unwrap();
     check(
@@ -315,9 +339,10 @@ fn clients_cannot_remove_tasks_and_state() {
         AuthRejection::ReservedKeys,
     );
     for command in [delete(KeyRange::all()), points::rollback("before", None, 3)] {
-        let done = bench.ask(by(Caller::Anonymous, &command));
-        assert!(done.is_ok(), "{command:?}: {done:?}");
+        let result = bench.ask(by(Caller::Anonymous, &command));
+        assert!(result.is_ok(), "{command:?}: {result:?}");
     }
+
     // While authentication is enabled, permissions decide.
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, KeyRange::all())]);
     bench.put("_rk/t/1", "v").unwrap();
@@ -328,23 +353,29 @@ fn clients_cannot_remove_tasks_and_state() {
 #[test]
 fn a_certificate_acts_only_as_its_own_user() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
+
     let issue = |bench: &Bench, name: &str| {
         bench.view(|view| auth::issued_for(view, IssuedFor::user(name))).unwrap()
     };
+
     assert!(matches!(issue(&bench, "nobody"), Err(Rejection::ObjectNotFound { .. })));
     let Ok(IssuedFor::User { name, created }) = issue(&bench, "user") else {
         panic!("the user exists")
     };
+
     let caller =
         |bench: &Bench| bench.view(|view| auth::certificate_user(view, &name, created)).unwrap();
     let before = bench.user("user");
     assert_eq!(caller(&bench), before);
+
     bench.auth_ok([AuthChange::UserPassword { name: name.clone(), password: None }]);
     assert_eq!(caller(&bench), bench.user("user"), "it is still the same user");
+
     bench.auth_ok([AuthChange::UserDelete { name: name.clone() }]);
     assert_eq!(caller(&bench), Caller::Anonymous);
     bench.auth_ok([user_add("user"), user_grant("user", "r")]);
     assert_eq!(caller(&bench), Caller::Anonymous);
+
     // The same applies to a caller that was authenticated before.
     let range = key("k");
     let watch =
@@ -393,6 +424,7 @@ fn a_command_checked_against_older_users_and_roles_is_rejected() {
     let old = bench.user("user");
     let by_old = |command| by_caller(old.clone(), command);
     let revoke = Command::Auth(AuthChange::RoleRevoke { role: "r".into(), range: key("k") });
+
     // All in one batch, so the cached permissions must be cleared in the middle of it.
     let applied =
         bench.entries(&[vec![by_old(put("k", "1")), revoke.into()], vec![by_old(put("k", "2"))]]);
@@ -401,7 +433,9 @@ fn a_command_checked_against_older_users_and_roles_is_rejected() {
     assert_eq!(results, [None, None, Some(Rejection::Auth(AuthRejection::OldRevision))]);
     assert_eq!(applied.auth_changed, Some(bench.revision_of_auth()));
     assert_eq!(bench.get("k", 0).unwrap().value, "1");
+
     check(bench.ask_as("user", put("k", "3")), AuthRejection::Denied);
+
     let range = key("k");
     let watch = |bench: &Bench| {
         bench
@@ -410,6 +444,7 @@ fn a_command_checked_against_older_users_and_roles_is_rejected() {
             .is_ok()
     };
     assert!(!watch(&bench));
+
     bench.auth_ok([role_grant("r", PermissionKind::Read, key("k"))]);
     assert!(watch(&bench), "a watcher is asked by what counts now");
 }
@@ -483,10 +518,15 @@ fn a_rollback_requires_read_and_write_permission() {
     bench.put("mine/k", "1").unwrap();
     bench.ask(points::create("p", None, 1)).unwrap();
     bench.put("mine/k", "2").unwrap();
-    let back = |prefix: Option<&str>| points::rollback("p", prefix.map(bytes), 2);
-    for rejected in
-        [back(None), back(Some("")), back(Some("min")), back(Some("ours/")), back(Some("theirs/"))]
-    {
+
+    let roll_back = |prefix: Option<&str>| points::rollback("p", prefix.map(bytes), 2);
+    for rejected in [
+        roll_back(None),
+        roll_back(Some("")),
+        roll_back(Some("min")),
+        roll_back(Some("ours/")),
+        roll_back(Some("theirs/")),
+    ] {
         check(bench.ask_as("user", rejected), AuthRejection::Denied);
     }
     for rejected in [
@@ -496,17 +536,20 @@ fn a_rollback_requires_read_and_write_permission() {
     ] {
         check(bench.ask_as("user", rejected), AuthRejection::Denied);
     }
-    assert!(bench.ask_as("user", back(Some("mine/k"))).is_ok());
+
+    assert!(bench.ask_as("user", roll_back(Some("mine/k"))).is_ok());
     assert_eq!(bench.get("mine/k", 0).unwrap().value, "1");
-    assert!(bench.ask_as("root", back(None)).is_ok());
+    assert!(bench.ask_as("root", roll_back(None)).is_ok());
 }
 
 #[test]
 fn cve_2026_33343_nested_transactions_are_checked() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("mine"))]);
     bench.put("secret", "s").unwrap();
+
     let inner = |op: TxnOp| TxnOp::Txn(Txn { failure: vec![op], ..Txn::default() });
     let range = KeyRange::key(bytes("secret"));
+
     for op in [
         read(range.clone()),
         TxnOp::Put(write("secret")),
@@ -516,6 +559,7 @@ fn cve_2026_33343_nested_transactions_are_checked() {
         check(bench.ask_as("user", txn(vec![inner(op.clone())])), AuthRejection::Denied);
         check(bench.ask_as("user", txn(vec![inner(inner(op))])), AuthRejection::Denied);
     }
+
     let compare = Compare {
         range: key("secret"),
         op: CompareOp::Equal,
@@ -523,6 +567,7 @@ fn cve_2026_33343_nested_transactions_are_checked() {
     };
     let nested = Txn { compares: vec![compare], ..Txn::default() };
     check(bench.ask_as("user", txn(vec![TxnOp::Txn(nested)])), AuthRejection::Denied);
+
     assert!(bench.ask_as("user", txn(vec![inner(TxnOp::Put(write("mine")))])).is_ok());
 }
 
@@ -532,6 +577,7 @@ fn cve_2026_44283_prev_kv_and_leases_in_a_transaction_are_checked() {
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.ask(Command::LeaseGrant { id: 2, ttl: 60 }).unwrap();
     bench.ask(put_leased("theirs", 1)).unwrap();
+
     let put = |change: fn(&mut PutRequest)| {
         let mut request = write("mine");
         change(&mut request);
@@ -542,9 +588,11 @@ fn cve_2026_44283_prev_kv_and_leases_in_a_transaction_are_checked() {
         check(bench.ask_as("user", Command::Put(request.clone())), AuthRejection::Denied);
         check(bench.ask_as("user", txn(vec![TxnOp::Put(request)])), AuthRejection::Denied);
     }
+
     let delete = |prev_kv| DeleteRequest { range: key("mine"), prev_kv };
     check(bench.ask_as("user", Command::Delete(delete(true))), AuthRejection::Denied);
     check(bench.ask_as("user", txn(vec![TxnOp::Delete(delete(true))])), AuthRejection::Denied);
+
     assert!(bench.ask_as("user", txn(vec![TxnOp::Put(put(|request| request.lease = 2))])).is_ok());
     check(bench.ask_as("user", Command::LeaseRevoke { id: 1 }), AuthRejection::Denied);
     assert_eq!(
@@ -557,10 +605,12 @@ fn cve_2026_44283_prev_kv_and_leases_in_a_transaction_are_checked() {
 #[test]
 fn cve_2026_33413_maintenance_and_leases_need_a_user() {
     let bench = Bench::with_permissions(&[]);
+
     let anonymous = |asked: &AccessRequest| {
         bench.view(|view| authorize(view, &Caller::Anonymous, asked)).unwrap()
     };
     let range = KeyRange::all();
+
     for asked in [
         AccessRequest::Named,
         AccessRequest::Admin,
@@ -573,6 +623,7 @@ fn cve_2026_33413_maintenance_and_leases_need_a_user() {
         assert_eq!(anonymous(&asked), Err(Rejection::Auth(AuthRejection::NoUser)), "{asked:?}");
     }
     assert_eq!(anonymous(&AccessRequest::Open), Ok(()));
+
     assert_eq!(bench.may("user", &AccessRequest::Named), Ok(()));
     assert_eq!(bench.may("root", &AccessRequest::Admin), Ok(()));
     assert_eq!(bench.may("user", &AccessRequest::User("user")), Ok(()));
@@ -596,6 +647,7 @@ fn cve_2026_33413_leases_are_protected_by_their_keys() {
     let permissions =
         [(PermissionKind::Write, span("a", "c")), (PermissionKind::Read, span("b", "e"))];
     let mut bench = Bench::with_permissions(&permissions);
+
     // For each lease with its keys: whether the user may renew it, list its keys, and then still
     // list all leases.
     let leases: [(&[&str], [bool; 3]); 4] = [
@@ -609,6 +661,7 @@ fn cve_2026_33413_leases_are_protected_by_their_keys() {
         for key in keys {
             bench.ask(put_leased(key, id)).unwrap();
         }
+
         let requests =
             [AccessRequest::LeaseRenewal(id), AccessRequest::LeaseKeys(id), AccessRequest::Leases];
         assert_eq!(
@@ -623,12 +676,12 @@ fn cve_2026_33413_leases_are_protected_by_their_keys() {
 #[test]
 fn ghsa_xg4h_a_watch_of_one_key_stays_one_key() {
     let bench = Bench::with_permissions(&[(PermissionKind::Read, key("k"))]);
-    let may = |range: &KeyRange| bench.may("user", &AccessRequest::Watch(range)).is_ok();
-    assert!(may(&key("k")));
+    let is_allowed = |range: &KeyRange| bench.may("user", &AccessRequest::Watch(range)).is_ok();
+    assert!(is_allowed(&key("k")));
     for more in
         [span("k", "\0"), span("k", "l"), span("k", "k\0\0"), KeyRange::prefix("k"), key("ka")]
     {
-        assert!(!may(&more), "{more:?}");
+        assert!(!is_allowed(&more), "{more:?}");
     }
 }
 
@@ -712,9 +765,10 @@ fn a_caller_does_not_become_a_new_user_of_its_name() {
     let after = bench.user("user");
     bench.auth_ok([role_add("other")]);
 
-    let may = |caller| bench.view(|view| still_authorized(view, caller, &AccessRequest::Named));
-    assert_eq!(may(&before).unwrap(), Err(Rejection::Auth(AuthRejection::OldRevision)));
-    assert_eq!(may(&after).unwrap(), Ok(()));
+    let is_allowed =
+        |caller| bench.view(|view| still_authorized(view, caller, &AccessRequest::Named));
+    assert_eq!(is_allowed(&before).unwrap(), Err(Rejection::Auth(AuthRejection::OldRevision)));
+    assert_eq!(is_allowed(&after).unwrap(), Ok(()));
 }
 
 #[test]
@@ -724,9 +778,9 @@ fn only_those_who_may_change_tasks_renew_the_lease_of_a_worker() {
     bench.ask(put_leased("_rk/s/worker", 1)).unwrap();
 
     let renew = AccessRequest::LeaseRenewal(1);
-    let may = |caller| bench.view(|view| authorize(view, &caller, &renew)).unwrap();
-    assert_eq!(may(Caller::Anonymous), Err(Rejection::Auth(AuthRejection::ReservedKeys)));
-    assert_eq!(may(Caller::Orchestrator), Ok(()));
+    let is_allowed = |caller| bench.view(|view| authorize(view, &caller, &renew)).unwrap();
+    assert_eq!(is_allowed(Caller::Anonymous), Err(Rejection::Auth(AuthRejection::ReservedKeys)));
+    assert_eq!(is_allowed(Caller::Orchestrator), Ok(()));
 }
 
 #[test]
@@ -814,6 +868,7 @@ impl RequestGenerator {
             let (op, target) = (CompareOp::Equal, CompareTarget::Version(0));
             request.compares.push(Compare { range: self.range(), op, target });
         }
+
         for _ in 0..self.random.random_range(0..3) {
             let op = match self.random.random_range(0..if depth == 0 { 3 } else { 5 }) {
                 0 => TxnOp::Range(RangeRequest::new(self.range())),
@@ -828,6 +883,7 @@ impl RequestGenerator {
             };
             ops.push(op);
         }
+
         request
     }
 
@@ -911,6 +967,7 @@ pub fn run(seed: u64) {
         RequestGenerator { random: StdRng::seed_from_u64(seed), texts: self::universe(2) };
     let permissions: Vec<_> =
         (0..draw.random.random_range(0..6)).map(|_| draw.permission()).collect();
+
     let mut bench = Bench::with_permissions(&[]);
     bench.auth_ok([role_add("s"), user_grant("user", "s")]);
     for permission in &permissions {
@@ -918,8 +975,9 @@ pub fn run(seed: u64) {
         bench
             .auth_ok([AuthChange::RoleGrant { role: role.into(), permission: permission.clone() }]);
     }
+
     // As in roles, the same range again replaces the kind of permission.
-    let held: Vec<Permission> = ["r", "s"]
+    let permissions: Vec<Permission> = ["r", "s"]
         .into_iter()
         .flat_map(|role| {
             match bench.view(|view| auth::query(view, &AuthQuery::Role(role.into()))) {
@@ -928,25 +986,29 @@ pub fn run(seed: u64) {
             }
         })
         .collect();
+
     let allowed = |writes: bool, key: &String| {
         let unfit = if writes { PermissionKind::Read } else { PermissionKind::Write };
-        held.iter().any(|one| one.kind != unfit && one.range.contains(key.as_bytes()))
+        permissions.iter().any(|one| one.kind != unfit && one.range.contains(key.as_bytes()))
     };
+
     let mut leases = Vec::new();
     for id in 1..3 {
         bench.ask(Command::LeaseGrant { id, ttl: 60 }).unwrap();
         for _ in 0..id - draw.random.random_range(0..2) {
             let key = draw.text();
             bench.ask(put_leased(&key, id)).unwrap();
-            leases.retain(|(_, held)| *held != key);
+            leases.retain(|(_, leased)| *leased != key);
             leases.push((id, key));
         }
     }
+
     let before = bench.hash_of_keys();
     for _ in 0..20 {
         let command = draw.command();
         let mut touched = AccessedKeys { universe: &universe, leases: &leases, all: Vec::new() };
         touched.command(&command);
+
         let expect = touched.all.iter().all(|(writes, key)| allowed(*writes, key));
         let permitted = bench.may("user", &AccessRequest::Command(&command));
         if let Command::Txn(request) = &command {
@@ -955,16 +1017,18 @@ pub fn run(seed: u64) {
         if let Command::LeaseRevoke { id } = &command {
             assert_eq!(bench.may("user", &AccessRequest::LeaseRenewal(*id)), permitted);
         }
+
         // Applying the command may also fail for other reasons.
         let caller = bench.user("user");
         let as_user = by_caller(caller, command.clone());
         let store = bench.machine.store().snapshot();
         let mut aside = Bench::open(store);
         let denied = aside.ask(as_user) == Err(Rejection::Auth(AuthRejection::Denied));
+
         assert_eq!(
             (permitted.is_ok(), !denied),
             (expect, expect),
-            "{command:?} with {held:?} and {leases:?}"
+            "{command:?} with {permissions:?} and {leases:?}"
         );
         assert!(!denied || aside.hash_of_keys() == before, "what is refused changes nothing");
     }

@@ -207,7 +207,7 @@ pub(super) fn stop_waiting(batch: &mut ApplyBatch, id: u64, now: i64) -> Result<
 /// have a certificate from the new root must migrate back.
 pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
-    let back = trusted.active_root().digest;
+    let old_root = trusted.active_root().digest;
     let rotation = rotation_in_progress(&mut trusted)?;
     if rotation.aborting {
         return Err(reject("it is being aborted already"));
@@ -224,7 +224,7 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
         // rotation.
         id: rotation.id + 1,
         phase: RotationPhase::Reissue,
-        target: back,
+        target: old_root,
         started: from_seconds(now),
         deadline: from_seconds(deadline),
         stolen: false,
@@ -328,11 +328,12 @@ fn keep_replaced_roots(
         .filter(|root| used.contains(&root.digest));
 
     // The newest first, each once, and without its private key.
-    let mut known: BTreeSet<RootDigest> = trusted.roots.iter().map(|root| root.digest).collect();
+    let mut root_digests: BTreeSet<RootDigest> =
+        trusted.roots.iter().map(|root| root.digest).collect();
     for CertificateAuthority { digest, signer, root, .. } in
         replaced.into_iter().rev().chain(earlier)
     {
-        if known.insert(digest) {
+        if root_digests.insert(digest) {
             trusted.replaced.push(CertificateAuthority {
                 digest,
                 signer,

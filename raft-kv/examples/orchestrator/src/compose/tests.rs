@@ -30,13 +30,16 @@ fn all_supported_options_are_read_and_stored() {
             update_config: {
                 order: start-first, parallelism: 2, delay: 2s, failure_action: rollback, monitor: 3s}}}",
     );
+
     let deploy = &service.deploy;
     assert_eq!(deploy.replicas, 3);
     let signs: Vec<bool> =
         deploy.placement.constraints.iter().map(|constraint| constraint.equal).collect();
     assert_eq!(signs, [true, false]);
+
     let (condition, delay) = (Condition::OnFailure, Duration::from_millis(60_500));
     assert_eq!(deploy.restart_policy, RestartPolicy { condition, delay, max_attempts: Some(2) });
+
     let update = UpdateConfig {
         order: Order::StartFirst,
         parallelism: 2,
@@ -45,6 +48,7 @@ fn all_supported_options_are_read_and_stored() {
         monitor: Duration::from_secs(3),
     };
     assert_eq!(deploy.update_config, update);
+
     for service in [service, self::service("{command: x}")] {
         let stored = serde_json::to_vec(&service).unwrap();
         assert_eq!(serde_json::from_slice::<Service>(&stored).unwrap(), service);
@@ -118,6 +122,7 @@ services:
     )
     .unwrap();
     assert_eq!(project.warnings, [""; 0]);
+
     let shown = project.services.values().map(|service| {
         let (deploy, command) = (&service.deploy, service.run.command.join(" "));
         format!(
@@ -154,6 +159,7 @@ volumes: {data: }
 ",
     )
     .unwrap();
+
     assert_eq!(project.name, "shop");
     let mut warnings = project.warnings;
     warnings.sort();

@@ -62,16 +62,20 @@ fn tasks_end_with_their_worker() {
     let starts = dir.path().join("starts");
     let line = format!("echo $TASK_ID $TASK_SLOT >> {}; sleep 1000", starts.display());
     let tasks = dir.path().join("tasks");
+
     let mut processes = TaskProcesses::open(&tasks, sender.clone()).unwrap();
     processes.start("a", 3, &spec(&line));
     processes.start("b", 1, &spec("exit 4"));
     while next(&mut reports) != ("b".into(), TaskState::Failed, Some(4)) {}
+
     while fs::read_to_string(&starts).unwrap_or_default().is_empty() {
         thread::sleep(POLL_INTERVAL);
     }
+
     // Simulates SIGKILL: nothing is reported, and the processes remain for the next worker.
     processes.running.values().for_each(|stop| std::mem::forget(stop.clone()));
     std::mem::forget(processes);
+
     let mut again = TaskProcesses::open(&tasks, sender).unwrap();
     assert!(
         !kill_remaining(&again.dir).unwrap(),
@@ -81,6 +85,7 @@ fn tasks_end_with_their_worker() {
         again.stop(id);
         while next(&mut reports) != (id.into(), TaskState::Failed, code) {}
     }
+
     assert_eq!(fs::read_to_string(&starts).unwrap(), "a 3\n");
     again.forget("a");
     again.forget("b");

@@ -67,19 +67,23 @@ impl Simulation {
             {
                 *self.known.loads.entry(node).or_default() += 1;
             }
+
             let decision = self.known.decide(self.now);
-            let said = !decision.changes.is_empty() || decision.roll_back.is_some();
+            let has_changes = !decision.changes.is_empty() || decision.roll_back.is_some();
             self.no_room = decision.no_room;
             match decision.roll_back {
                 Some(service) => self.roll_back(&service),
                 None => decision.changes.into_iter().for_each(|change| self.apply(change)),
             }
-            if !self.work() && !said {
+
+            if !self.work() && !has_changes {
                 return self;
             }
+
             let running = self.running().len();
             (self.fewest, self.most) = (self.fewest.min(running), self.most.max(running));
         }
+
         panic!("the state does not become stable: {:?}", self.known.tasks);
     }
 
@@ -92,6 +96,7 @@ impl Simulation {
 
     fn apply(&mut self, change: Change) {
         let tasks = &mut self.known.tasks;
+
         match change {
             Change::CreateTask(task, _) => {
                 self.made += 1;
@@ -103,7 +108,8 @@ impl Simulation {
             Change::Assign { id, node } => {
                 let task = tasks.get_mut(&id).unwrap();
                 assert_eq!(task.node, None, "a task never changes its node");
-                (task.node, task.status.state) = (Some(node), TaskState::Assigned);
+                task.node = Some(node);
+                task.status.state = TaskState::Assigned;
             }
             Change::SetDesired { id, desired } => {
                 let task = tasks.get_mut(&id).unwrap();
@@ -123,12 +129,14 @@ impl Simulation {
     /// changed.
     fn work(&mut self) -> bool {
         let mut did = false;
+
         for task in self.known.tasks.values_mut() {
             let here =
                 |node: &Worker| Some(node.id) == task.node && node.state == WorkerState::Ready;
             if task.status.state.is_final() || !self.known.nodes.values().any(here) {
                 continue;
             }
+
             let bad =
                 self.bad.iter().any(|word| String::from_utf8_lossy(&task.spec).contains(word));
             let next = match task.status.state {
@@ -137,16 +145,19 @@ impl Simulation {
                 TaskState::Running => continue,
                 _ => TaskState::Running,
             };
-            (task.status.state, task.status.at) = (next, self.now);
+            task.status.state = next;
+            task.status.at = self.now;
             did = true;
         }
+
         did
     }
 
     fn fail(&mut self, id: &str, state: TaskState) -> &mut Self {
         let now = self.now;
         let task = self.known.tasks.get_mut(id).unwrap();
-        (task.status.state, task.status.at) = (state, now);
+        task.status.state = state;
+        task.status.at = now;
         self
     }
 
@@ -221,9 +232,11 @@ fn scaling_down_and_removal_delete_tasks() {
     let mut simulation = Simulation::new();
     simulation.deploy("{a: {command: x, deploy: {replicas: 3}}, b: {command: y}}");
     simulation.deploy("{a: {command: x, deploy: {replicas: 1}}, b: {command: y}}");
-    assert_eq!((simulation.running().len(), simulation.known.tasks.len()), (2, 2));
+    assert_eq!(simulation.running().len(), 2);
+    assert_eq!(simulation.known.tasks.len(), 2);
     simulation.deploy("{a: {command: x, deploy: {replicas: 5}}, b: {command: y}}");
-    assert_eq!((simulation.running().len(), simulation.made), (6, 8));
+    assert_eq!(simulation.running().len(), 6);
+    assert_eq!(simulation.made, 8);
     simulation.deploy("{}");
     assert!(simulation.known.tasks.is_empty());
 }
@@ -255,9 +268,11 @@ fn restarts_are_limited_for_each_spec() {
     let policy = "restart_policy: {delay: 1s, max_attempts: 2}";
     simulation.deploy(&format!("{{a: {{command: bad, deploy: {{{policy}}}}}}}"));
     simulation.steps(10, 1_000);
-    assert_eq!((simulation.made, simulation.running().len()), (3, 0));
+    assert_eq!(simulation.made, 3);
+    assert_eq!(simulation.running().len(), 0);
     simulation.deploy(&format!("{{a: {{command: good, deploy: {{{policy}}}}}}}"));
-    assert_eq!((simulation.made, simulation.running().len()), (4, 1));
+    assert_eq!(simulation.made, 4);
+    assert_eq!(simulation.running().len(), 1);
 }
 
 #[test]
@@ -274,18 +289,24 @@ fn updates_respect_parallelism_and_order() {
         let yaml = |word| {
             format!("{{a: {{command: {word}, deploy: {{replicas: 4, update_config: {config}}}}}}}")
         };
+
         simulation.deploy(&yaml("one"));
-        (simulation.fewest, simulation.most) = (usize::MAX, 0);
+        simulation.fewest = usize::MAX;
+        simulation.most = 0;
+
         simulation.deploy(&yaml("two"));
         simulation.steps(8, 5_000);
-        assert_eq!((simulation.fewest, simulation.most), (fewest, most), "{config}");
+
+        assert_eq!(simulation.fewest, fewest, "{config}");
+        assert_eq!(simulation.most, most, "{config}");
         assert!(
             simulation
                 .running()
                 .iter()
                 .all(|task| String::from_utf8_lossy(&task.spec).contains("two"))
         );
-        assert_eq!((simulation.running().len(), simulation.made), (4, 8), "{config}");
+        assert_eq!(simulation.running().len(), 4, "{config}");
+        assert_eq!(simulation.made, 8, "{config}");
     }
 }
 
@@ -306,20 +327,20 @@ fn failed_updates_follow_the_failure_action() {
                  restart_policy: {{max_attempts: 1}}}}}}}}"
             )
         };
+
         simulation.deploy(&yaml("good"));
         simulation.deploy(&yaml("bad"));
         simulation.steps(20, 5_000);
+
         assert_eq!(simulation.running().len(), old_left, "{config}");
         assert_eq!(simulation.rolled_back.as_deref(), rolled_back, "{config}");
+
         // The previous spec is deployed again. Slots that still have it remain unchanged.
         let made = simulation.made;
         simulation.deploy(&yaml("good"));
         simulation.steps(20, 5_000);
-        assert_eq!(
-            (simulation.running().len(), simulation.made),
-            (4, made + 4 - old_left),
-            "{config}"
-        );
+        assert_eq!(simulation.running().len(), 4, "{config}");
+        assert_eq!(simulation.made, made + 4 - old_left, "{config}");
     }
 }
 
@@ -334,7 +355,8 @@ fn failures_after_the_monitoring_time_do_not_count() {
     simulation.deploy(&yaml("one")).deploy(&yaml("two")).after(5_000);
     let id = simulation.running()[0].id.clone();
     simulation.after(5_001).fail(&id, TaskState::Failed).after(5_000);
-    assert_eq!((simulation.running().len(), simulation.rolled_back.as_deref()), (1, None));
+    assert_eq!(simulation.running().len(), 1);
+    assert_eq!(simulation.rolled_back.as_deref(), None);
 }
 
 #[test]
@@ -344,10 +366,9 @@ fn slots_are_updated_after_the_delay() {
     let yaml = |word| format!("{{a: {{command: {word}, deploy: {{replicas: 2, {config}}}}}}}");
     simulation.deploy(&yaml("one")).after(7_000);
     simulation.deploy(&yaml("two"));
-    assert_eq!(
-        (simulation.made, simulation.after(6_999).made, simulation.after(1).made),
-        (3, 3, 4)
-    );
+    assert_eq!(simulation.made, 3);
+    assert_eq!(simulation.after(6_999).made, 3);
+    assert_eq!(simulation.after(1).made, 4);
 }
 
 #[test]
@@ -356,12 +377,11 @@ fn tasks_without_a_matching_node_are_reported() {
     let yaml = "{a: {command: x, deploy: {placement: {constraints: [node.labels.disk == tape]}}}, \
                 b: {command: y}}";
     simulation.deploy(yaml);
-    assert_eq!(
-        (simulation.no_room.clone(), simulation.running().len()),
-        (BTreeSet::from(["a".to_owned()]), 1)
-    );
+    assert_eq!(simulation.no_room.clone(), BTreeSet::from(["a".to_owned()]));
+    assert_eq!(simulation.running().len(), 1);
     simulation.node(2).labels = vec![("disk".into(), "tape".into())];
-    assert_eq!((simulation.settle().no_room.len(), simulation.running().len()), (0, 2));
+    assert_eq!(simulation.settle().no_room.len(), 0);
+    assert_eq!(simulation.running().len(), 2);
     assert!(simulation.deploy("{}").no_room.is_empty());
 }
 

@@ -23,9 +23,11 @@ fn file_names_round_trip() {
     let full = entry(0, 7, 1_795_341_600, None);
     let changes = entry(7, 1_000_000_007, 1_795_341_601, None);
     assert_eq!(full.name(), "full-00000000000000000007_00000000000000000007-20261122T100000Z.rkb");
+
     for entry in [full, changes, ArchiveFile { made: MAX_TIME, tag: Some(7), ..full }] {
         assert_eq!(ArchiveFile::parse(&entry.name()), Some(entry));
     }
+
     for foreign in [
         "full-7-20261122T100000Z.rkb",
         "full-00000000000000000000_00000000000000000000-20261122T100000Z.rkb",
@@ -72,6 +74,7 @@ fn late_times_of_a_paused_archiver_are_ignored() {
 fn files_are_selected_by_revision_and_time() {
     let full = |to, made| entry(0, to, made, None);
     let changes = |since, to, made| entry(since, to, made, None);
+
     // There is a gap after revision 20.
     let catalog =
         Catalog::of([full(10, 100), changes(10, 15, 110), changes(15, 20, 120), full(40, 200)]);
@@ -85,6 +88,7 @@ fn files_are_selected_by_revision_and_time() {
             (found, _) => panic!("{to:?}: {found:?}"),
         }
     };
+
     check(RestoreTo::Revision(9), Err("starts with revision 10"));
     check(RestoreTo::Revision(10), Ok((10, 1)));
     check(RestoreTo::Revision(11), Ok((10, 1)));
@@ -94,6 +98,7 @@ fn files_are_selected_by_revision_and_time() {
     check(RestoreTo::Revision(40), Ok((40, 0)));
     check(RestoreTo::Revision(41), Err("ends at revision 40; it does not contain revision 41"));
     check(RestoreTo::End, Ok((40, 0)));
+
     check(RestoreTo::Time(from_millis(99_999)), Err("the requested point is older"));
     check(RestoreTo::Time(from_millis(100_000)), Ok((10, 1)));
     check(RestoreTo::Time(from_millis(110_500)), Ok((10, 2)));
@@ -101,6 +106,7 @@ fn files_are_selected_by_revision_and_time() {
     check(RestoreTo::Time(from_millis(121_000)), Err("has a gap"));
     check(RestoreTo::Time(from_millis(200_000)), Ok((40, 0)));
     check(RestoreTo::Time(from_millis(i64::MAX)), Ok((40, 0)));
+
     assert_eq!(catalog.gaps(), [(changes(15, 20, 120), full(40, 200))]);
     assert_eq!(Catalog::default().files_for(RestoreTo::End).unwrap_err().to_string(), {
         Rejection::invalid("archive", "it contains no full backup").to_string()
@@ -229,6 +235,7 @@ impl ArchiverModel {
 
     fn step(&mut self, step: ModelStep) {
         self.clock += 1;
+
         match step {
             ModelStep::Commit(many) => self.revision += many,
             ModelStep::Close => {
@@ -290,6 +297,7 @@ impl ArchiverModel {
         let Some(first) = self.catalog.fulls.first() else { return Ok(()) };
         let last =
             self.catalog.changes.last().into_iter().chain(self.catalog.fulls.last()).max().unwrap();
+
         for to in first.to.revision..=last.to.revision {
             let lead = self.catalog.files_for(RestoreTo::Revision(to));
             // Revisions that are not archived yet have no file, but an older full backup may
@@ -297,26 +305,31 @@ impl ArchiverModel {
             if self.missing.contains(&to) || self.tail.is_some_and(|tail| tail.to.revision < to) {
                 continue;
             }
+
             let lead = lead.map_err(|rejection| format!("revision {to}: {rejection}"))?;
-            let mut reached = lead.full.to.revision;
+            let mut reached_revision = lead.full.to.revision;
             for changes in &lead.changes {
-                if changes.since.revision > reached {
-                    return Err(format!("{changes:?} does not continue after {reached}"));
+                if changes.since.revision > reached_revision {
+                    return Err(format!("{changes:?} does not continue after {reached_revision}"));
                 }
-                reached = reached.max(changes.to.revision);
+                reached_revision = reached_revision.max(changes.to.revision);
             }
-            if lead.full.to.revision > to || reached < to {
+
+            if lead.full.to.revision > to || reached_revision < to {
                 return Err(format!("wrong files for revision {to}: {lead:?}"));
             }
         }
+
         if let Some(lost) = self.lost {
             return Err(format!("{lost:?} should have been kept"));
         }
+
         for at in first.made..=self.clock {
             let Ok(lead) = self.catalog.files_for(RestoreTo::Time(from_seconds(at))) else {
                 continue;
             };
-            let reached = lead
+
+            let reached_revision = lead
                 .changes
                 .last()
                 .map_or(lead.full.to.revision, |last| last.to.revision.max(lead.full.to.revision));
@@ -326,10 +339,11 @@ impl ArchiverModel {
                 .filter(|(_, dated)| **dated <= at * 1000)
                 .map(|(at, _)| *at)
                 .max();
-            if lead.full.made > at || expect.is_some_and(|expect| reached < expect) {
+            if lead.full.made > at || expect.is_some_and(|expect| reached_revision < expect) {
                 return Err(format!("second {at}, revision {expect:?}: {lead:?}"));
             }
         }
+
         Ok(())
     }
 }

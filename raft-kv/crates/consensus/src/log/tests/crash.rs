@@ -49,6 +49,7 @@ fn script() -> Vec<Op> {
 fn crash_at(seed: u64, at: u64, again: u64) -> Result<u64, String> {
     let sim = disk(seed);
     sim.cut_power_after(at);
+
     let mut runner = match Runner::new(sim.clone()) {
         Ok(runner) => runner,
         Err(_) => {
@@ -63,14 +64,16 @@ fn crash_at(seed: u64, at: u64, again: u64) -> Result<u64, String> {
             return Ok(1);
         }
     };
+
     for op in script() {
-        let done = runner.run(&op);
-        match done {
+        let result = runner.run(&op);
+        match result {
             Ok(check) => check?,
             Err(_) if runner.disk.is_off() => break,
             Err(failed) => return Err(failed.to_string()),
         }
     }
+
     let mut states = 1;
     let disk = runner.disk.crash();
     disk.cut_power_after(again);
@@ -82,6 +85,7 @@ fn crash_at(seed: u64, at: u64, again: u64) -> Result<u64, String> {
         }
         _ => states += 1,
     }
+
     runner.crash().map_err(|failed| failed.to_string())??;
     for op in [
         Op::Append(vec![60, 70]),

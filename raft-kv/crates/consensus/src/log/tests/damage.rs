@@ -30,7 +30,7 @@ fn small_with(more: Vec<Op>) -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta)
 fn read(disk: &SimDisk, state: &raft_kv_types::SnapshotMeta) -> Option<LogModel> {
     let opened = RaftLog::open(disk.clone(), OPTIONS, IDENTITY, Some(state.clone()));
     match opened {
-        Ok(OpenedLog::Ready { log, .. }) => Some(view(&log)),
+        Ok(OpenedLog::Ready { log, .. }) => Some(read_model(&log)),
         Ok(OpenedLog::Incomplete { .. }) | Err(_) => None,
     }
 }
@@ -43,6 +43,7 @@ fn every_flipped_bit_is_rejected_or_harmless() {
     let len = |name: &String| disk.open(name).expect("opens").len().expect("has a length");
     let files: Vec<_> =
         disk.list().expect("lists").into_iter().map(|name| (len(&name), name)).collect();
+
     for (len, name) in files {
         for bit in 0..len * 8 {
             // In a zero or spare byte, one bit stands for the other seven.
@@ -54,21 +55,16 @@ fn every_flipped_bit_is_rejected_or_harmless() {
             match read(&disk, &state) {
                 None => refused += 1,
                 Some(seen) => {
-                    assert_eq!(
-                        (seen.entries, seen.boundary, seen.hard.term, seen.hard.vote),
-                        (
-                            model.entries.clone(),
-                            model.boundary.clone(),
-                            model.hard.term,
-                            model.hard.vote
-                        ),
-                        "{name} bit {bit}"
-                    );
+                    assert_eq!(seen.entries, model.entries.clone(), "{name} bit {bit}");
+                    assert_eq!(seen.boundary, model.boundary.clone(), "{name} bit {bit}");
+                    assert_eq!(seen.hard.term, model.hard.term, "{name} bit {bit}");
+                    assert_eq!(seen.hard.vote, model.hard.vote, "{name} bit {bit}");
                     harmless += 1;
                 }
             }
         }
     }
+
     assert!(refused > 10_000 && harmless > 1000, "rejected {refused}, harmless {harmless}");
 }
 
@@ -93,9 +89,9 @@ fn a_missing_file_is_rejected_or_harmless() {
     let empty = super::model::disk(9).image();
     for gone in disk.list().expect("lists") {
         let disk = disk.restore(&image).restore_files(&empty, |name| name == gone);
-        let seen = read(&disk, &state);
-        assert_eq!(seen.is_none(), !gone.starts_with("spare"), "{gone}: {seen:?}");
-        assert!(seen.is_none_or(|seen| seen.entries == model.entries));
+        let actual = read(&disk, &state);
+        assert_eq!(actual.is_none(), !gone.starts_with("spare"), "{gone}: {actual:?}");
+        assert!(actual.is_none_or(|actual| actual.entries == model.entries));
     }
 }
 
@@ -145,12 +141,14 @@ fn swapped() -> bool {
         .into_iter()
         .rfind(|name| name.starts_with("segment"))
         .expect("one");
+
     let [.., (first, size), (second, other), _] = records(&disk, &name)[..] else {
         panic!("two votes")
     };
     assert_eq!(size, other);
     let bytes = sectors::read(&disk.open(&name).expect("opens"), first, size).expect("reads");
     disk.plant(&name, sectors::file_offset(second), &bytes);
+
     match read(&disk, &state) {
         None => false,
         Some(seen) => {

@@ -14,26 +14,28 @@ pub const OPTIONS: LogOptions =
     LogOptions { segment_bytes: 4096, spare_segments: 2, cache_bytes: 1500 };
 pub const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(0xc1), node: NodeId(0xa1) };
 
-/// One operation on a log. Numbers are taken modulo what is possible.
+/// How many staged writes are grouped when an operation needs all of them on disk.
+const FLUSH_GROUP_SIZE: usize = 9;
+
+/// One operation on a log. Arguments are reduced modulo their valid range, so that every
+/// generated operation is legal.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Appends entries, each of this many bytes.
+    /// Appends entries with the given sizes in bytes.
     Append(Vec<u16>),
     /// Replaces the last `back` entries with entries of a new term.
-    Overwrite {
-        back: u8,
-        sizes: Vec<u16>,
-    },
+    Overwrite { back: u8, sizes: Vec<u16> },
     /// Starts a new term and votes in it.
     Vote(u8),
     /// Raises the commit index by this number.
     Commit(u8),
-    /// Cuts this many entries.
+    /// Removes this many committed entries from the front of the log.
     Truncate(u8),
     /// Installs a snapshot this far after the end.
     Snapshot(u8),
     /// Writes everything staged to disk, in groups of this many writes.
     Write(u8),
+    /// Preallocates the next segment.
     Prepare,
     /// Restarts the process. What is staged is lost.
     Reopen,
@@ -78,9 +80,10 @@ impl LogModel {
             at => self.entries[at as usize - 1].term,
         }
     }
-    // What can be compared after a crash. The commit index is not promised, and the term of an
-    // entry raises the member's term.
-    fn promised(&self) -> (SnapshotMeta, Vec<Entry>, Term, NodeId) {
+
+    /// The fields that must survive a crash. The commit index may be lost. If the last entry's term
+    /// is newer than the hard state's term, recovery adopts that term without a vote.
+    fn durable_fields(&self) -> (SnapshotMeta, Vec<Entry>, Term, NodeId) {
         let (term, vote) = match self.last_term() > self.hard.term {
             true => (self.last_term(), NodeId(0)),
             false => (self.hard.term, self.hard.vote),
@@ -90,7 +93,7 @@ impl LogModel {
 }
 
 /// Returns the content of the log as a model.
-pub fn view<F: crate::files::Files>(log: &RaftLog<F>) -> LogModel {
+pub fn read_model<F: crate::files::Files>(log: &RaftLog<F>) -> LogModel {
     let (hard, boundary) = log.start();
     let mut entries = Vec::new();
     while log.first_index() + (entries.len() as u64) <= log.last_index() {
@@ -99,8 +102,8 @@ pub fn view<F: crate::files::Files>(log: &RaftLog<F>) -> LogModel {
         assert!(!more.is_empty());
         entries.extend(more);
     }
-    for (place, entry) in entries.iter().enumerate() {
-        assert_eq!(entry.index, boundary.index + 1 + place as u64);
+    for (offset, entry) in entries.iter().enumerate() {
+        assert_eq!(entry.index, boundary.index + 1 + offset as u64);
         assert_eq!(log.term(entry.index).expect("known"), Some(entry.term));
     }
     assert_eq!(log.term(boundary.index).expect("known"), Some(boundary.term));
@@ -115,13 +118,19 @@ pub struct Runner {
     pub model: LogModel,
     pub state: SnapshotMeta,
     pub staged: Vec<LogWrite>,
-    number: u64,
+    write_number: u64,
     // All states since the last durable one, record by record: a crash may leave any of them. The
     // first is durable.
-    may: Vec<(u64, LogModel)>,
+    possible_states: Vec<(u64, LogModel)>,
     pub crashes: u64,
 }
 
+/// Makes about one entry in seven a configuration change.
+fn is_config(size: u16) -> bool {
+    size % 7 == 3
+}
+
+/// The error describes how the log differs from the model.
 pub type Check = Result<(), String>;
 
 pub fn disk(seed: u64) -> SimDisk {
@@ -139,41 +148,52 @@ impl Runner {
         let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
         let (log, writer) = RaftLog::create(disk.clone(), OPTIONS, IDENTITY, state.clone(), hard)?;
         let model = LogModel { boundary: state.clone(), entries: Vec::new(), hard };
-        let may = vec![(0, model.clone())];
-        Ok(Self { disk, log, writer, model, state, staged: Vec::new(), number: 0, may, crashes: 0 })
+        let possible_states = vec![(0, model.clone())];
+        Ok(Self {
+            disk,
+            log,
+            writer,
+            model,
+            state,
+            staged: Vec::new(),
+            write_number: 0,
+            possible_states,
+            crashes: 0,
+        })
     }
 
-    fn note(&mut self) {
-        self.may.push((self.number, self.model.clone()));
+    fn record_possible_state(&mut self) {
+        self.possible_states.push((self.write_number, self.model.clone()));
     }
 
-    fn entries(&mut self, from: Index, term: Term, sizes: &[u16]) -> Vec<Entry> {
+    fn append_to_model(&mut self, from: Index, term: Term, sizes: &[u16]) -> Vec<Entry> {
         let entries: Vec<Entry> = sizes
             .iter()
             .enumerate()
-            .map(|(place, size)| Entry {
-                index: from + place as u64,
+            .map(|(offset, size)| Entry {
+                index: from + offset as u64,
                 term,
-                kind: if size % 7 == 3 { EntryKind::Config } else { EntryKind::Normal },
-                data: Bytes::from(vec![(from + place as u64) as u8 ^ term as u8; *size as usize]),
-                context: Bytes::from(vec![9; if size % 7 == 3 { 11 } else { 0 }]),
+                kind: if is_config(*size) { EntryKind::Config } else { EntryKind::Normal },
+                data: Bytes::from(vec![(from + offset as u64) as u8 ^ term as u8; *size as usize]),
+                context: Bytes::from(vec![9; if is_config(*size) { 11 } else { 0 }]),
             })
             .collect();
         for entry in &entries {
             self.model.entries.truncate((entry.index - self.model.boundary.index - 1) as usize);
             self.model.entries.push(entry.clone());
-            self.note();
+            self.record_possible_state();
         }
         entries
     }
 
     /// Runs `op`. Errors of the disk are returned as they are, a broken property as a text.
     pub fn run(&mut self, op: &Op) -> Result<Check, raft_kv_types::error::StorageFailure> {
-        self.number += 1;
-        let number = self.number;
+        self.write_number += 1;
+        let number = self.write_number;
         match op {
             Op::Append(sizes) => {
-                let entries = self.entries(self.model.last() + 1, self.model.hard.term, sizes);
+                let entries =
+                    self.append_to_model(self.model.last() + 1, self.model.hard.term, sizes);
                 let write = self.log.stage(number, None, &entries);
                 self.staged.push(write);
             }
@@ -182,17 +202,17 @@ impl Runner {
                     self.model.last() - self.model.hard.commit.max(self.model.boundary.index);
                 let from = self.model.last() + 1 - *back as u64 % (room + 1);
                 let term = self.model.hard.term + 1;
-                let entries = self.entries(from, term, sizes);
+                let entries = self.append_to_model(from, term, sizes);
                 let commit = self.model.hard.commit;
                 self.model.hard = HardState { term, vote: NodeId(0), commit };
-                self.note();
+                self.record_possible_state();
                 let write = self.log.stage(number, Some(self.model.hard), &entries);
                 self.staged.push(write);
             }
             Op::Vote(node) => {
                 self.model.hard.term += 1;
                 self.model.hard.vote = NodeId(*node as u64);
-                self.note();
+                self.record_possible_state();
                 let write = self.log.stage(number, Some(self.model.hard), &[]);
                 assert!(write.bytes() > 0);
                 self.staged.push(write);
@@ -201,42 +221,42 @@ impl Runner {
                 let room = self.model.last() - self.model.hard.commit;
                 let by = *by as u64 % (room + 1);
                 self.model.hard.commit += by;
-                self.note();
+                self.record_possible_state();
                 let write = self.log.stage(number, Some(self.model.hard), &[]);
                 assert_eq!(write.bytes() > 0, by > 0, "what is known already needs no sync");
                 self.staged.push(write);
             }
             Op::Truncate(by) => {
                 // Only durable and committed entries are applied, flushed and truncated.
-                self.write(9)?;
+                self.write(FLUSH_GROUP_SIZE)?;
                 let room = self.model.hard.commit.saturating_sub(self.model.boundary.index);
                 let index = self.model.boundary.index + *by as u64 % (room + 1);
                 let meta = boundary(index, self.model.term(index));
                 if index > self.state.index {
                     self.state = meta.clone();
                 }
-                self.number += 1;
+                self.write_number += 1;
                 if index > self.model.boundary.index {
                     self.model.entries.drain(..(index - self.model.boundary.index) as usize);
                     self.model.boundary = meta.clone();
-                    self.note();
+                    self.record_possible_state();
                 }
                 let write = match by % 2 {
-                    0 => self.log.stage_truncate(self.number, &meta),
-                    _ => self.log.stage_erase(self.number, &meta),
+                    0 => self.log.stage_truncate(self.write_number, &meta),
+                    _ => self.log.stage_erase(self.write_number, &meta),
                 };
                 self.staged.push(write);
             }
             Op::Snapshot(ahead) => {
-                self.write(9)?;
+                self.write(FLUSH_GROUP_SIZE)?;
                 let index = self.model.last() + 1 + *ahead as u64 % 20;
                 let term = self.model.hard.term;
                 self.state = boundary(index, term);
-                self.number += 1;
+                self.write_number += 1;
                 let hard = HardState { commit: index, ..self.model.hard };
                 self.model = LogModel { boundary: self.state.clone(), entries: Vec::new(), hard };
-                self.note();
-                let write = self.log.stage_snapshot(self.number, hard, &self.state);
+                self.record_possible_state();
+                let write = self.log.stage_snapshot(self.write_number, hard, &self.state);
                 self.staged.push(write);
             }
             Op::Write(groups) => self.write(*groups as usize)?,
@@ -247,7 +267,8 @@ impl Runner {
             }
             Op::Crash => return self.crash(),
         }
-        // Nothing can be read without power, but staging continues.
+
+        // While the disk is off, the log cannot be read, so skip the comparison.
         Ok(if self.disk.is_off() { Ok(()) } else { self.compare() })
     }
 
@@ -265,18 +286,18 @@ impl Runner {
             let number = self.staged.last().expect("not empty").number;
             let proof = self.writer.write_all(std::mem::replace(&mut self.staged, rest))?;
             assert_eq!(proof.number(), number);
-            let durable = self.may.iter().rposition(|(at, _)| *at <= proof.number());
-            self.may.drain(..durable.expect("the first is durable"));
+            let durable = self.possible_states.iter().rposition(|(at, _)| *at <= proof.number());
+            self.possible_states.drain(..durable.expect("the first is durable"));
         }
         Ok(())
     }
 
     pub fn compare(&self) -> Check {
-        let seen = view(&self.log);
-        if seen == self.model {
+        let actual = read_model(&self.log);
+        if actual == self.model {
             Ok(())
         } else {
-            Err(format!("log {seen:?}\nmodel {:?}", self.model))
+            Err(format!("log {actual:?}\nmodel {:?}", self.model))
         }
     }
 
@@ -295,30 +316,39 @@ impl Runner {
                 return Ok(Err(format!("incomplete: {marker:?} {end:?}")));
             }
         };
-        let seen = view(&log);
-        let found = self.may.iter().any(|(_, may)| {
-            let expected = if restarted { self.restarted(may) } else { may.clone() };
-            expected.promised() == seen.promised()
+
+        let actual = read_model(&log);
+        let is_expected_state = self.possible_states.iter().any(|(_, state)| {
+            let expected =
+                if restarted { self.with_entries_discarded(state) } else { state.clone() };
+            expected.durable_fields() == actual.durable_fields()
         });
-        if !found {
-            return Ok(Err(format!("recovered {seen:?}\n{restarted} none of {:#?}", self.may)));
+        if !is_expected_state {
+            return Ok(Err(format!(
+                "recovered {actual:?}\n{restarted} none of {:#?}",
+                self.possible_states
+            )));
         }
-        let known = self.model.hard.commit.max(self.state.index);
-        if seen.hard.commit > known || seen.hard.commit < self.state.index {
-            return Ok(Err(format!("commit {} is none of ours", seen.hard.commit)));
+
+        let known_commit = self.model.hard.commit.max(self.state.index);
+        if actual.hard.commit > known_commit || actual.hard.commit < self.state.index {
+            return Ok(Err(format!("commit {} is out of range", actual.hard.commit)));
         }
-        self.model = seen.clone();
-        (self.log, self.writer) = (log, writer);
-        self.number = 0;
-        self.may = vec![(0, seen)];
+
+        self.model = actual.clone();
+        self.log = log;
+        self.writer = writer;
+        self.write_number = 0;
+        self.possible_states = vec![(0, actual)];
         self.staged.clear();
         Ok(self.compare())
     }
 
-    fn restarted(&self, may: &LogModel) -> LogModel {
-        let mut hard = may.hard;
+    fn with_entries_discarded(&self, state: &LogModel) -> LogModel {
+        let mut hard = state.hard;
         if self.state.term > hard.term {
-            (hard.term, hard.vote) = (self.state.term, NodeId(0));
+            hard.term = self.state.term;
+            hard.vote = NodeId(0);
         }
         LogModel { boundary: self.state.clone(), entries: Vec::new(), hard }
     }

@@ -51,9 +51,12 @@ enum Answer {
 fn check(disk: &SimDisk, state: Option<SnapshotMeta>, expect: Answer) {
     match (open(disk, state), expect) {
         (Ok(OpenedLog::Ready { log, restarted, .. }), Answer::Ready(first, last, again)) => {
-            assert_eq!((log.first_index() - 1, log.last_index(), restarted), (first, last, again));
+            assert_eq!(log.first_index() - 1, first);
+            assert_eq!(log.last_index(), last);
+            assert_eq!(restarted, again);
             let (hard, _) = log.start();
-            assert_eq!((hard.term, hard.vote), (3, NodeId(7)), "the vote is never lost");
+            assert_eq!(hard.term, 3, "the vote is never lost");
+            assert_eq!(hard.vote, NodeId(7), "the vote is never lost");
         }
         (Ok(OpenedLog::Incomplete { .. }), Answer::Incomplete) => {}
         (Err(failed), Answer::Damaged(why)) => assert!(failed.why.contains(why), "{failed}"),
@@ -243,6 +246,7 @@ fn segments_are_reused_and_few() {
         ]);
         assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
     }
+
     // Oversized segments are not kept for reuse.
     runner.run_all([
         Op::Append(vec![6000, 6000]),
@@ -259,6 +263,7 @@ fn segments_are_reused_and_few() {
         Op::Commit(255),
     ]);
     runner.run_all([Op::Truncate(255), Op::Write(1)]);
+
     runner.crash().expect("opens").expect("equal");
     assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
 }
@@ -266,17 +271,21 @@ fn segments_are_reused_and_few() {
 #[test]
 fn one_group_is_one_sync() {
     let mut runner = Runner::new(disk(1)).expect("a healthy disk");
+
     let before = runner.writer.stats();
     runner.run_all(vec![Op::Append(vec![20]); 10]);
     runner.run_all([Op::Write(10)]);
     let after = runner.writer.stats();
     assert_eq!(after.fsyncs - before.fsyncs, 1);
-    assert_eq!((after.batches - before.batches, after.writes - before.writes), (1, 10));
+    assert_eq!(after.batches - before.batches, 1);
+    assert_eq!(after.writes - before.writes, 10);
+
     runner.run_all([Op::Commit(0)]);
     let write = runner.staged.pop().expect("staged");
     let proof = runner.writer.write(write).expect("writes");
     assert!(proof.number() > 0);
     assert_eq!(runner.writer.stats().fsyncs, after.fsyncs);
+
     for syncs in [1, 1] {
         runner.writer.mark().expect("writes");
         assert_eq!(
@@ -300,7 +309,7 @@ fn the_same_seed_gives_the_same_disk() {
                 Op::Vote(round),
             ]);
         }
-        (view(&runner.log), runner.disk.counts())
+        (read_model(&runner.log), runner.disk.counts())
     };
     assert_eq!(run(), run());
 }
@@ -326,10 +335,12 @@ type Seen = ((Term, Index), Index, Vec<Index>, bool);
 fn inspect(disk: &SimDisk, state: SnapshotMeta, expect: Result<Seen, &str>) {
     let disk = disk.restart();
     let before = contents(&disk);
+
     match (RaftLog::inspect(disk.clone(), OPTIONS, IDENTITY, &state), expect) {
         (Ok(looked), Ok((last, committed, entries, behind))) => {
             assert_eq!((looked.last.term, looked.last.index), last);
-            assert_eq!((looked.hard.commit, looked.incomplete), (committed, behind));
+            assert_eq!(looked.hard.commit, committed);
+            assert_eq!(looked.incomplete, behind);
             let mut found = Vec::new();
             loop {
                 // A small limit, so that there are several parts.
@@ -345,6 +356,7 @@ fn inspect(disk: &SimDisk, state: SnapshotMeta, expect: Result<Seen, &str>) {
         (Err(failed), Err(why)) => assert!(failed.why.contains(why), "{failed}"),
         (other, expect) => panic!("{other:?} instead of {expect:?}"),
     }
+
     assert!(contents(&disk) == before, "a look changes nothing");
 }
 

@@ -112,12 +112,14 @@ impl RaftCluster {
             let meta = if blank { SnapshotMeta::default() } else { self.meta(member.applied) };
             (member.applied, meta)
         };
+
         let member = self.members.get_mut(&id).expect("known");
         // A crash came after the installation of a snapshot and before the log's record of it.
         if applied > 0 && member.disk.term(applied) != Some(meta.term) {
             let hard = member.disk.hard;
             member.disk = LogImage { hard, boundary: meta.clone(), entries: Vec::new() };
         }
+
         let log = MemLog::new(member.disk.clone());
         let options = RaftOptions {
             id,
@@ -168,11 +170,13 @@ impl RaftCluster {
 
     fn take(&mut self, id: NodeId, out: RaftOutput<MemWrite>) {
         for (to, message) in out.messages {
-            let back = PeerMessage::from_bytes(message.to_bytes()).expect("its own form is read");
-            assert_eq!(back, message);
+            let decoded =
+                PeerMessage::from_bytes(message.to_bytes()).expect("its own form is read");
+            assert_eq!(decoded, message);
             assert!(message.to_bytes().len() <= crate::limits::MAX_FRAME_BYTES);
             self.in_flight.push(Envelope { from: id, to, message });
         }
+
         for (sender, rejected) in out.invalid_messages {
             assert!(
                 !rejected.is_fault(),
@@ -180,12 +184,14 @@ impl RaftCluster {
             );
             *self.invalid_messages.entry(rejected).or_default() += 1;
         }
+
         for write in &out.writes {
             for entry in write.entries() {
                 let known = self.written.entry((entry.index, entry.term)).or_insert(entry.clone());
                 assert_eq!(known, entry, "two entries at one index of one term");
             }
         }
+
         if let Some(meta) = &out.install {
             let member = self.members.get_mut(&id).expect("known");
             assert!(meta.index >= member.handed_out);
@@ -195,11 +201,13 @@ impl RaftCluster {
             self.transcript.push(format!("{} installs {}", id.0, meta.index));
             assert_eq!(*meta, self.meta(meta.index));
         }
+
         for entry in out.committed {
             self.commit(id, entry);
         }
         let member = self.members.get_mut(&id).expect("known");
         member.writes.extend(out.writes);
+
         if let Some(now) = out.leadership {
             if now.role == RaftRole::Leader {
                 let first = *self.leaders.entry(now.term).or_insert(id);
@@ -210,6 +218,7 @@ impl RaftCluster {
             self.transcript
                 .push(format!("{} {:?} term {} of {leader}{ready}", id.0, now.role, now.term));
         }
+
         for (context, index) in out.reads {
             let floor = self.floors[&context];
             assert!(index >= floor, "a read at {index} missed what was committed at {floor}");
@@ -220,6 +229,7 @@ impl RaftCluster {
             self.rejected_reads.push(context);
             self.transcript.push(format!("{} rejects a read", id.0));
         }
+
         self.rejected += out.rejected.len();
         if let Some(rejected) = out.rejected_conf_change {
             self.rejected_conf_change += 1;
@@ -231,6 +241,7 @@ impl RaftCluster {
         if !out.want_snapshot.is_empty() {
             self.wanted.insert(id);
         }
+
         if out.install.is_some() {
             let applied = self.members[&id].applied;
             self.step(id, RaftInput::Applied(applied));
@@ -241,6 +252,7 @@ impl RaftCluster {
         let member = self.members.get_mut(&id).expect("known");
         assert_eq!(entry.index, member.handed_out + 1, "handed out in order, once");
         member.handed_out = entry.index;
+
         match &entry.payload {
             CommittedPayload::Config { after, change, .. } => {
                 self.confs.insert(entry.index, (entry.term, after.clone()));
@@ -258,6 +270,7 @@ impl RaftCluster {
                 String::from_utf8_lossy(data)
             )),
         }
+
         let first = self.chosen.entry(entry.index).or_insert(entry.clone());
         assert_eq!(*first, entry, "two committed entries at one index");
     }
@@ -329,12 +342,14 @@ impl RaftCluster {
                 let handed_out = self.members[&id].handed_out;
                 self.apply(id, handed_out);
             }
+
             self.checkpoint();
             let in_flight = std::mem::take(&mut self.in_flight);
             if in_flight.is_empty() && self.members.values().all(|member| member.writes.is_empty())
             {
                 return;
             }
+
             for envelope in in_flight {
                 if !lost(&envelope) {
                     self.deliver(envelope);

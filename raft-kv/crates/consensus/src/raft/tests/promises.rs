@@ -57,11 +57,13 @@ fn entries_follow_the_index_of_their_append() {
     cluster.settle(&|_| false);
     cluster.propose(ONE, "lost");
     cluster.settle(&|envelope| envelope.to == behind);
+
     cluster.propose(ONE, "rejected");
     let append = cluster.in_flight.iter().find(|envelope| envelope.to == behind).unwrap().clone();
     let term = append.message.term();
     cluster.deliver(append);
     let rejection = cluster.in_flight.pop().unwrap().message;
+
     let response = Message {
         msg_type: MessageType::MsgHeartbeatResponse,
         from: 3,
@@ -71,6 +73,7 @@ fn entries_follow_the_index_of_their_append() {
     };
     cluster
         .step(ONE, RaftInput::Messages(vec![(behind, PeerMessage(response)), (behind, rejection)]));
+
     cluster.ticks(10, &|_| false);
     assert_eq!(cluster.members[&behind].applied, cluster.members[&ONE].applied);
 }

@@ -31,9 +31,11 @@ fn run(seed: u64, steps: usize) -> RunCounts {
     let mut in_flight: Vec<(u64, Envelope)> = Vec::new();
     let mut cut_off: BTreeSet<NodeId> = BTreeSet::new();
     let mut next_id = size + 1;
+
     // Each run has its own link conditions.
     let (drops, doubles, delay) = (rng.below(20), rng.below(10), 1 + rng.below(12));
     let faults = rng.below(3);
+
     for now in 0..steps as u64 {
         let everyone: Vec<NodeId> = cluster.members.keys().copied().collect();
         let alive = cluster.alive();
@@ -101,6 +103,7 @@ fn run(seed: u64, steps: usize) -> RunCounts {
             }
             _ => {}
         }
+
         for envelope in std::mem::take(&mut cluster.in_flight) {
             let parted = cut_off.contains(&envelope.from) != cut_off.contains(&envelope.to);
             let lost = parted || rng.hits(drops);
@@ -118,6 +121,7 @@ fn run(seed: u64, steps: usize) -> RunCounts {
             }
             in_flight.push((now + rng.below(delay), envelope));
         }
+
         let (due, later) = in_flight.into_iter().partition(|(at, _)| *at <= now);
         in_flight = later;
         let due: Vec<(u64, Envelope)> = due;
@@ -125,9 +129,11 @@ fn run(seed: u64, steps: usize) -> RunCounts {
             cluster.deliver(envelope);
         }
     }
+
     // Every transfer of a snapshot must end, successfully or not.
     cluster.in_flight.extend(in_flight.into_iter().map(|(_, envelope)| envelope));
     heal(&mut cluster);
+
     counts.committed = cluster.chosen.len();
     counts.reads = cluster.reads.len();
     counts.installs = cluster.installs;
@@ -155,6 +161,7 @@ fn heal(cluster: &mut RaftCluster) {
             cluster.start(id);
         }
     }
+
     let ready = |cluster: &RaftCluster| {
         let leads = |id: &NodeId| {
             let status = cluster.core(*id).status();
@@ -168,10 +175,12 @@ fn heal(cluster: &mut RaftCluster) {
             break;
         }
     }
+
     let leader = ready(cluster).expect("a leader after the faults have ended");
     let before = cluster.chosen.len();
     cluster.propose(leader, "the last");
     cluster.ticks(120, &|_| false);
+
     let leader = ready(cluster).expect("a leader still");
     assert!(cluster.chosen.len() > before, "no progress after the faults have ended");
     let status = cluster.core(leader).status();

@@ -51,6 +51,7 @@ fn raw_entry(rng: &mut SeededRng, index: u64, term: u64) -> RawEntry {
     let mut entry = RawEntry::default();
     entry.set_index(if rng.hits(3) { near(rng, index) } else { index });
     entry.set_term(if rng.hits(10) { near(rng, term) } else { term });
+
     if rng.hits(20) {
         let id = NodeId(rng.below(6));
         let change = match rng.below(5) {
@@ -99,6 +100,7 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
         _ => KINDS[*rng.pick(&useful)],
     };
     message.set_msg_type(kind);
+
     let leader = status.leader.map_or(2, |id| id.0);
     let from = if rng.hits(70) { leader } else { rng.below(7) };
     let from = if from == 1 { 2 + rng.below(3) } else { from };
@@ -108,9 +110,10 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
     if kind == MessageType::MsgRequestPreVoteResponse && rng.hits(60) {
         message.set_term(status.term + 1);
     }
+
     let spans = [status.commit, status.last_index, status.applied, status.first_index];
-    let centre = *rng.pick(&spans);
-    let index = near(rng, centre);
+    let center = *rng.pick(&spans);
+    let index = near(rng, center);
     let term_at = |index: u64| core.log().image.term(index).unwrap_or(status.term);
     let votes = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
     if matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse)
@@ -121,14 +124,16 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
         let log_term = if rng.hits(70) { term_at(index) } else { near(rng, status.term) };
         message.set_log_term(log_term);
     }
+
     if rng.hits(70) {
-        let centre = *rng.pick(&spans);
-        let commit = near(rng, centre);
+        let center = *rng.pick(&spans);
+        let commit = near(rng, center);
         message.set_commit(commit);
         if votes || rng.hits(3) {
             message.set_commit_term(if rng.hits(80) { term_at(commit) } else { near(rng, 2) });
         }
     }
+
     message.set_reject(rng.hits(25) && kind != MessageType::MsgAppend);
     if kind == MessageType::MsgAppendResponse || rng.hits(2) {
         message.set_reject_hint(near(rng, index));
@@ -137,6 +142,7 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
         message.set_request_snapshot(near(rng, 3));
         message.set_priority(-1);
     }
+
     if kind == MessageType::MsgAppend || rng.hits(2) {
         let mut term = message.get_log_term();
         for i in 0..rng.below(5) {
@@ -147,6 +153,7 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
             message.mut_entries().push(entry);
         }
     }
+
     if kind == MessageType::MsgSnapshot || rng.hits(1) {
         let meta = message.mut_snapshot().mut_metadata();
         meta.set_index(near(rng, status.last_index));
@@ -170,6 +177,7 @@ fn some_core(rng: &mut SeededRng) -> RaftCore<MemLog> {
     ];
     let conf = rng.pick(&confs).clone();
     let seed = rng.next();
+
     let mut image = LogImage::default();
     if conf != ConfState::default() {
         let start = 1 + rng.below(5);
@@ -184,6 +192,7 @@ fn some_core(rng: &mut SeededRng) -> RaftCore<MemLog> {
         image.hard.term = term + rng.below(2);
         image.hard.commit = start + rng.below(image.entries.len() as u64 + 1);
     }
+
     let applied = image.boundary.index;
     RaftCore::new(
         RaftOptions { id: NodeId(1), seed, election_ticks: ELECTION_TICKS, applied, conf },
@@ -224,6 +233,7 @@ pub(super) fn send_random_messages(seed: u64, count: u64) -> ([u64; 5], u64, u64
     let mut rng = SeededRng::new(seed);
     let (mut roles, mut accepted, mut rejected) = ([0; 5], 0, 0);
     let mut sent = 0;
+
     while sent < count {
         let core = some_core(&mut rng);
         let handed_out = core.status().applied;
@@ -280,8 +290,11 @@ pub(super) fn send_random_messages(seed: u64, count: u64) -> ([u64; 5], u64, u64
             ];
             drive.roles[at.iter().position(|other| *other == role).expect("all listed")] += 1;
         }
-        (roles, accepted, rejected) = (drive.roles, drive.accepted, drive.rejected);
+        roles = drive.roles;
+        accepted = drive.accepted;
+        rejected = drive.rejected;
     }
+
     (roles, accepted, rejected)
 }
 
@@ -307,7 +320,9 @@ fn invalid_bytes_are_decoded_or_rejected() {
             cluster.deliver(envelope);
         }
     }
+
     assert!(frames.len() > 50);
+
     let mut rng = SeededRng::new(5);
     for _ in 0..20_000 {
         let mut frame = rng.pick(&frames).to_vec();

@@ -47,8 +47,8 @@ fn check(kind: MessageType, shape: impl Fn(&mut Message), expect: Result<(), Mes
     let mut message = base(kind);
     shape(&mut message);
     let out = fresh().step(RaftInput::Messages(vec![(NodeId(2), PeerMessage(message))])).unwrap();
-    let got = out.invalid_messages.first().map_or(Ok(()), |(_, rejected)| Err(*rejected));
-    assert_eq!(got, expect, "{kind:?}");
+    let result = out.invalid_messages.first().map_or(Ok(()), |(_, rejected)| Err(*rejected));
+    assert_eq!(result, expect, "{kind:?}");
 }
 
 fn raw(index: u64, term: u64) -> RawEntry {
@@ -63,6 +63,7 @@ fn invalid_messages_are_rejected() {
         message.set_index(5);
         message.set_log_term(2);
     };
+
     check(MsgHeartbeat, |_| (), Ok(()));
     check(MsgHeartbeat, |m| m.set_commit(5), Ok(()));
     check(MsgHeartbeat, |m| m.set_commit(6), Err(BeyondLog));
@@ -71,6 +72,7 @@ fn invalid_messages_are_rejected() {
     check(MsgHeartbeat, |m| m.set_term(0), Err(OutOfRange));
     check(MsgHeartbeat, |m| m.set_term(u64::MAX), Err(OutOfRange));
     check(MsgHeartbeat, |m| m.set_context(vec![0; 65].into()), Err(Inconsistent));
+
     for kind in [MsgHup, MsgBeat, MsgPropose, MsgUnreachable, MsgSnapStatus, MsgCheckQuorum] {
         check(kind, |_| (), Err(NotForPeers));
     }
@@ -79,9 +81,11 @@ fn invalid_messages_are_rejected() {
     }
     check(MsgTimeoutNow, |_| (), Err(NotNow));
     check(MsgHeartbeatResponse, |_| (), Ok(()));
+
     check(MsgAppend, at_end, Ok(()));
     check(MsgAppend, |m| m.set_index(5), Err(Inconsistent));
     check(MsgAppend, |m| m.set_log_term(2), Err(Inconsistent));
+
     let with = |entries: &'static [(u64, u64)]| {
         move |m: &mut Message| {
             at_end(m);
@@ -96,16 +100,19 @@ fn invalid_messages_are_rejected() {
     check(MsgAppend, with(&[(6, 4)]), Err(BadEntries));
     check(MsgAppend, with(&[(6, 1)]), Err(BadEntries));
     check(MsgAppend, with(&[(6, 3), (7, 2)]), Err(BadEntries));
+
     let contradicting = |m: &mut Message| {
         m.set_index(4);
         m.set_log_term(1);
         m.set_entries(vec![raw(5, 3)].into());
     };
     check(MsgAppend, contradicting, Err(BadEntries));
+
     check(MsgRequestVote, at_end, Ok(()));
     check(MsgRequestVote, |m| m.set_priority(-1), Err(Inconsistent));
     check(MsgRequestVote, |m| m.set_context(Bytes::from_static(b"odd")), Err(Inconsistent));
     check(MsgRequestPreVote, |m| m.set_commit(1), Err(Inconsistent));
+
     let snapshot = |index, term, conf: ConfState| {
         move |m: &mut Message| {
             let meta = SnapshotMeta { index, term, conf: conf.clone() };
@@ -145,23 +152,29 @@ fn a_large_append_is_split_without_a_gap() {
     message.set_index(5);
     message.set_log_term(2);
     message.set_commit(6);
+
     for index in 6..206 {
         let mut entry = raw(index, 2 + index / 100);
         entry.set_data(vec![7; 100_000].into());
         message.mut_entries().push(entry);
     }
+
     let parts = split(message.clone());
     let (mut index, mut term) = (5, 2);
     for part in &parts {
-        assert_eq!((part.get_index(), part.get_log_term(), part.get_commit()), (index, term, 6));
+        assert_eq!(part.get_index(), index);
+        assert_eq!(part.get_log_term(), term);
+        assert_eq!(part.get_commit(), 6);
         for entry in part.get_entries() {
             assert_eq!(entry.get_index(), index + 1);
-            (index, term) = (entry.get_index(), entry.get_term());
+            index = entry.get_index();
+            term = entry.get_term();
         }
         let frame = PeerMessage(part.clone()).to_bytes();
         assert!(frame.len() < MAX_FRAME_BYTES && frame.len() as u64 <= MAX_APPEND_BYTES + 4096);
         assert_eq!(PeerMessage::from_bytes(frame).unwrap().0, *part);
     }
+
     assert_eq!(index, 205);
     assert_eq!(split(base(MessageType::MsgAppend)).len(), 1);
 }
@@ -169,6 +182,7 @@ fn a_large_append_is_split_without_a_gap() {
 #[test]
 fn a_failed_read_of_the_log_is_an_error_and_no_panic() {
     let mut met = 0;
+
     for reads in 0..120 {
         let conf = voters(&[1]);
         let boundary = SnapshotMeta { index: 1, term: 1, conf: conf.clone() };
@@ -182,6 +196,7 @@ fn a_failed_read_of_the_log_is_an_error_and_no_panic() {
             met += 1;
             continue;
         };
+
         let mut run = || -> Result<(), raft_kv_types::error::StorageFailure> {
             let mut writes = Vec::new();
             for turn in 0..30 {
@@ -206,11 +221,13 @@ fn a_failed_read_of_the_log_is_an_error_and_no_panic() {
             }
             Ok(())
         };
+
         if let Err(first) = run() {
             met += 1;
             assert_eq!(core.step(RaftInput::Tick).unwrap_err(), first, "it stays failed");
         }
     }
+
     assert!(met > 20, "{met}");
 }
 
@@ -230,7 +247,9 @@ fn state_and_log_must_match() {
     assert!(open(4, 5).is_err() && open(6, 5).is_err() && open(5, 6).is_err());
     // The commit index may lag. The term is never lower than that of the last entry.
     let status = open(5, 0).unwrap();
-    assert_eq!((status.commit, status.term, status.applied), (5, 2, 5));
+    assert_eq!(status.commit, 5);
+    assert_eq!(status.term, 2);
+    assert_eq!(status.applied, 5);
 }
 
 #[test]

@@ -51,6 +51,7 @@ impl Story {
         let words: Vec<&str> = command.split_whitespace().collect();
         let lost = |envelope: &Envelope| is_lost(option(&words, "cut"), envelope);
         let cluster = &mut self.cluster;
+
         match words[..] {
             // A new cluster. With `leader=`, that member leads in term 2, and entry 2 is committed.
             ["cluster", ..] => self.create(&words),
@@ -150,6 +151,7 @@ impl Story {
                 self.cluster.step(*id, RaftInput::ProcessExited(gone));
             }
         }
+
         match when {
             "soon" => assert!(ticks <= LEADER_PROBE_TICKS + 6, "it took {ticks} ticks"),
             "late" => assert!(ticks >= ELECTION_TICKS, "it took only {ticks} ticks"),
@@ -189,6 +191,7 @@ fn play(text: &str) -> String {
     let mut story = Story::default();
     let mut played = String::new();
     let mut lines = text.lines();
+
     while let Some(line) = lines.next() {
         played.push_str(line);
         played.push('\n');
@@ -205,6 +208,7 @@ fn play(text: &str) -> String {
             story.run(line);
         }
     }
+
     assert!(
         story.cluster.transcript.is_empty(),
         "the last commands have no line `----` after them"

@@ -175,6 +175,7 @@ async fn history(steps: &[Step]) -> Result<(), String> {
     let mut model = Model::default();
     let mut worker = TestWorker::default();
     let mut session: Option<Opened> = None;
+
     for step in steps {
         world.fail(0);
         act(&orch, &world, &mut model, step).await.map_err(|error| format!("{step:?}: {error}"))?;
@@ -204,10 +205,12 @@ async fn history(steps: &[Step]) -> Result<(), String> {
         }
         check_foreign(&worker, &model)?;
     }
+
     world.fail(0);
     let mut open = reopen(&orch, &worker).await?;
     worker.catch_up(&mut open).await?;
     check_foreign(&worker, &model)?;
+
     let own: BTreeMap<&String, _> = model.tasks.iter().filter(|(_, task)| task.0 == NODE).collect();
     let has: BTreeMap<&String, _> = worker.tasks.iter().collect();
     if own.keys().ne(has.keys()) {
@@ -218,6 +221,7 @@ async fn history(steps: &[Step]) -> Result<(), String> {
             return Err(format!("task {id} is outdated"));
         }
     }
+
     let running = own.values().filter(|task| task.1 <= TaskState::Running);
     let expect: BTreeMap<ObjectKey, Bytes> = running
         .flat_map(|task| &task.2)
@@ -259,14 +263,15 @@ async fn act(orch: &Orch, world: &TestStore, model: &mut Model, step: &Step) -> 
     let newest = |id: u8, model: &Model| {
         model.tasks.keys().rev().find(|have| have.starts_with(&format!("t{id}-"))).cloned()
     };
+
     match step {
         Step::Task { id, node, refs } => {
             let node = NODES[usize::from(*node)];
             let name = format!("t{id}-{:06}", model.made);
             let task =
                 Task { node: Some(node), status: status(TaskState::Assigned), ..task(&name, refs) };
-            let made = orch.create_task(task).await?;
-            model.tasks.insert(name, (node, made.desired, made.refs));
+            let created = orch.create_task(task).await?;
+            model.tasks.insert(name, (node, created.desired, created.refs));
         }
         Step::Desired { id } => {
             if let Some(name) = newest(*id, model) {
@@ -364,17 +369,22 @@ async fn a_session_resumed_on_any_member_sends_only_changes() {
     for number in 0..50 {
         give(&orch, &format!("t{number:02}"), NODE, &[]).await;
     }
+
     let mut worker = TestWorker::default();
     let mut session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
-    assert_eq!((worker.whole, worker.sent), (1, 50));
+    assert_eq!(worker.whole, 1);
+    assert_eq!(worker.sent, 50);
+
     drop(session);
     orch.set_desired("t07", TaskState::Shutdown).await.unwrap();
     let other = member(&orch);
     let mut session =
         other.open(SessionOpening::new(NODE, "worker").resume(worker.resume())).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
-    assert_eq!((worker.whole, worker.sent), (1, 51));
+    assert_eq!(worker.whole, 1);
+    assert_eq!(worker.sent, 51);
+
     drop(session);
     world.compact();
     orch.delete_task("t08").await.unwrap();
@@ -414,6 +424,7 @@ async fn foreign_tokens_start_with_the_complete_state() {
     let (_, orch) = orchestrator();
     give(&orch, "mine", NODE, &[]).await;
     give(&orch, "theirs", NODES[1], &[]).await;
+
     let dispatcher = member(&orch);
     let foreign = dispatcher
         .open(SessionOpening::new(NODES[1], "worker"))
@@ -443,13 +454,16 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
     let (_, orch) = orchestrator();
     orch.create(object(1, 1)).await.unwrap();
     give(&orch, "a", NODE, &[1]).await;
+
     let dispatcher = member(&orch);
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
+
     let mut worker = TestWorker::default();
     let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!(worker.objects.len(), 1);
+
     let change = async {
         tokio::time::sleep(Duration::from_millis(5)).await;
         give(&orch, "b", NODE, &[1]).await;
@@ -459,8 +473,10 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
     };
     let (update, ()) = tokio::join!(session.next(), change);
     let update = update.unwrap();
-    assert_eq!((update.tasks.len(), update.objects.len()), (2, 1), "{update:?}");
+    assert_eq!(update.tasks.len(), 2, "{update:?}");
+    assert_eq!(update.objects.len(), 1, "{update:?}");
     worker.take(update).unwrap();
+
     let before = orch.clock().clone();
     let began = crate::store::Clock::now(&before);
     let update = session.next().await.unwrap();
@@ -468,6 +484,7 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
     let took = crate::store::Clock::now(&before).duration_since(began).unwrap();
     assert!(took >= Duration::from_secs(59), "the session was not woken earlier");
     worker.take(update).unwrap();
+
     task.abort();
 }
 
@@ -501,13 +518,16 @@ async fn a_node_can_report_only_its_own_tasks() {
     let report = |ids: &[&str]| {
         ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect()
     };
-    let answers = session.handle().report(report(&["mine", "theirs", "nobodys"])).await.unwrap();
-    assert_eq!(answers, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
+
+    let responses = session.handle().report(report(&["mine", "theirs", "nobodys"])).await.unwrap();
+    assert_eq!(responses, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
     assert_eq!(orch.task("theirs").await.unwrap().unwrap().status.state, TaskState::Assigned);
+
     assert!(session.handle().report(report(&["x"; 101])).await.is_err());
     let long = TaskStatus { message: "ä".repeat(5000), ..status(TaskState::Running) };
     session.handle().report(vec![("mine".into(), long)]).await.unwrap();
     assert_eq!(orch.task("mine").await.unwrap().unwrap().status.message, "ä".repeat(2046) + "…");
+
     assert!(
         session
             .handle()
@@ -573,6 +593,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     let settings = SessionSettings { orphan_after: Duration::from_secs(30), ..Default::default() };
     member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
+
     let until = async |state| {
         for _ in 0..1000 {
             if orch.worker(NODE).await.unwrap().unwrap().state == state {
@@ -582,15 +603,20 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
         }
         panic!("it does not become {state:?}");
     };
+
     until(WorkerState::Ready).await;
+
     world.expire_leases();
     until(WorkerState::Unreachable).await;
     until(WorkerState::Down).await;
+
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Assigned);
     tokio::time::sleep(Duration::from_secs(20)).await;
     let task = orch.task("a").await.unwrap().unwrap();
-    assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
+    assert_eq!(task.status.state, TaskState::Orphaned);
+    assert_eq!(task.desired, TaskState::Shutdown);
+
     member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
     until(WorkerState::Ready).await;
     duty.abort();
@@ -653,9 +679,11 @@ async fn an_object_that_returns_is_sent_at_once() {
     let dispatcher = member(&orch);
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
+
     let mut worker = TestWorker::default();
     let mut session = dispatcher.open(SessionOpening::new(NODE, "worker")).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
+
     for exists in [true, false, true] {
         let change = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -669,6 +697,7 @@ async fn an_object_that_returns_is_sent_at_once() {
         worker.take(update.expect("it comes before the refresh").unwrap()).unwrap();
         assert_eq!(worker.objects.contains_key(&secret(1)), exists);
     }
+
     task.abort();
 }
 
@@ -728,6 +757,7 @@ async fn a_reconnecting_worker_writes_little() {
     let (world, orch) = orchestrator();
     let members = [(); 2].map(|()| member(&orch));
     let mut last = members[0].open(SessionOpening::new(NODE, "worker")).await.unwrap();
+
     let before = world.revision();
     for _ in 0..200 {
         let next = members[0].open(SessionOpening::new(NODE, "worker")).await.unwrap();
@@ -735,6 +765,7 @@ async fn a_reconnecting_worker_writes_little() {
         last = next;
     }
     assert_eq!(world.revision(), before, "sessions on the same member share a record");
+
     // The worker alternates between the members.
     let mut rejected = 0;
     for number in 0..200 {
@@ -746,6 +777,7 @@ async fn a_reconnecting_worker_writes_little() {
     }
     let written = world.revision() - before;
     assert!(rejected > 0 && written < 80, "{written} revisions, {rejected} sessions rejected");
+
     drop(last);
     tokio::time::sleep(Duration::from_secs(10)).await;
     for member in &members {
@@ -780,7 +812,8 @@ async fn large_items_are_spread_over_pages_steps_and_updates() {
         let mut ids = std::collections::BTreeSet::new();
         for is_last in [false, false, false, true] {
             let step = steps.next().await.unwrap();
-            assert_eq!((step.more, step.revision > after), (!is_last, is_last));
+            assert_eq!(step.more, !is_last);
+            assert_eq!(step.revision > after, is_last);
             ids.extend(step.objects.into_iter().map(|object| object.key.id));
             ids.extend(step.tasks.into_iter().map(|task| task.id));
         }

@@ -40,11 +40,11 @@ fn begin_all(
 }
 
 async fn answers(begun: Vec<JoinHandle<ReportResults>>) -> Vec<ReportResults> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for one in begun {
-        answers.push(one.await.expect("it is not aborted"));
+        responses.push(one.await.expect("it is not aborted"));
     }
-    answers
+    responses
 }
 
 fn running(id: impl Into<String>) -> Vec<(String, TaskStatus)> {
@@ -55,8 +55,8 @@ fn running(id: impl Into<String>) -> Vec<(String, TaskStatus)> {
 async fn many_sessions_share_few_transactions() {
     let (world, orch, opened) = sessions(100).await;
     let before = world.revision();
-    for answer in answers(begin_all(&opened, 1..=100)).await {
-        assert_eq!(answer, Ok(vec![Reported::Committed]));
+    for response in answers(begin_all(&opened, 1..=100)).await {
+        assert_eq!(response, Ok(vec![Reported::Committed]));
     }
     // The first two reports are committed immediately, the others in full batches.
     let took = world.revision() - before;
@@ -73,6 +73,7 @@ async fn mixed() -> Result<(), String> {
     let (_, orch, opened) = sessions(6).await;
     orch.report(NodeId(4), vec![("t004".into(), status(TaskState::Failed))]).await.unwrap();
     let twice = [running("t005"), running("t001")].concat();
+
     let all = vec![
         begin(&opened[0], running("t001")),
         begin(&opened[1], running("t002")),
@@ -89,8 +90,9 @@ async fn mixed() -> Result<(), String> {
         vec![Reported::Committed, Reported::NotAssigned],
         vec![Reported::Committed],
     ];
-    let got: Vec<_> = answers(all).await.into_iter().map(Result::unwrap).collect();
-    if got == expect { Ok(()) } else { Err(format!("{got:?}")) }
+
+    let results: Vec<_> = answers(all).await.into_iter().map(Result::unwrap).collect();
+    if results == expect { Ok(()) } else { Err(format!("{results:?}")) }
 }
 
 #[test]
@@ -108,8 +110,8 @@ async fn a_dropped_session_does_not_affect_other_reports() {
         let stay = begin_all(&opened, 5..=20);
         tokio::time::sleep(gone_after).await;
         gone.iter().for_each(JoinHandle::abort);
-        for answer in answers(stay).await {
-            assert_eq!(answer, Ok(vec![Reported::Committed]));
+        for response in answers(stay).await {
+            assert_eq!(response, Ok(vec![Reported::Committed]));
         }
     }
     for number in 5..=20 {
@@ -122,17 +124,18 @@ async fn a_dropped_session_does_not_affect_other_reports() {
 async fn one_invalid_report_does_not_affect_others() {
     let (world, _, opened) = sessions(8).await;
     world.txn(Txn::new().then([TxnOp::put("_rk/s/t005", "no status")])).await.unwrap();
-    for (number, answer) in (1..).zip(answers(begin_all(&opened, 1..=8)).await) {
+    for (number, response) in (1..).zip(answers(begin_all(&opened, 1..=8)).await) {
         match number {
             5 => {
                 assert!(
-                    matches!(answer, Err(Error::Rejected(Rejection::Malformed { .. }))),
-                    "{answer:?}"
+                    matches!(response, Err(Error::Rejected(Rejection::Malformed { .. }))),
+                    "{response:?}"
                 )
             }
-            _ => assert_eq!(answer, Ok(vec![Reported::Committed]), "{number}"),
+            _ => assert_eq!(response, Ok(vec![Reported::Committed]), "{number}"),
         }
     }
+
     // An invalid report never shares a transaction with others.
     let remove = vec![("t001".to_owned(), status(TaskState::Remove))];
     let (first, second) = (opened[0].handle(), opened[1].handle());
@@ -148,8 +151,8 @@ async fn one_invalid_report_does_not_affect_others() {
 async fn a_failing_store_fails_all_queued_reports() {
     let (world, _, opened) = sessions(3).await;
     world.fail(usize::MAX);
-    for answer in answers(begin_all(&opened, 1..=3)).await {
-        assert!(matches!(answer, Err(Error::NotDone(_))), "{answer:?}");
+    for response in answers(begin_all(&opened, 1..=3)).await {
+        assert!(matches!(response, Err(Error::NotDone(_))), "{response:?}");
     }
     world.fail(0);
     assert_eq!(opened[0].handle().report(running("t001")).await, Ok(vec![Reported::Committed]));

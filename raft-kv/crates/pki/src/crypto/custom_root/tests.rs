@@ -85,6 +85,7 @@ fn roots_with_all_supported_keys_sign_leaves() {
         let made = direct_root_of(KeyPair::generate_for(kind).unwrap(), |_| {});
         let brought = own(&[&made], Some(&made.key));
         check(&brought, Ok(()));
+
         let signs = RootKey::from_parts(&brought.root, brought.key.as_ref().unwrap()).unwrap();
         let key = super::super::NodeKey::generate();
         let subject = super::super::Subject {
@@ -94,6 +95,7 @@ fn roots_with_all_supported_keys_sign_leaves() {
             name: String::new(),
             hosts: vec![],
         };
+
         let leaf = super::super::issue(
             &signs,
             &subject,
@@ -103,6 +105,7 @@ fn roots_with_all_supported_keys_sign_leaves() {
             &mut rand::rng(),
         );
         let (leaf, made) = (leaf.unwrap(), made.der.clone());
+
         let (_, leaf) = X509Certificate::from_der(&leaf).unwrap();
         let (_, made) = X509Certificate::from_der(&made).unwrap();
         assert_eq!(leaf.issuer().as_raw(), made.subject().as_raw());
@@ -158,6 +161,7 @@ fn unsuitable_roots_are_rejected_with_a_reason() {
         ),
         (Box::new(|it| it.distinguished_name = DistinguishedName::new()), "no subject"),
     ];
+
     for (change, part) in cases {
         let made = root(change);
         check(&own(&[&made], Some(&made.key)), Err(part));
@@ -188,27 +192,36 @@ fn intermediates_must_lead_to_the_root() {
     let via = under(&top, |_| {});
     check(&own(&[&via, &top], Some(&via.key)), Ok(()));
     check(&own(&[&via, &top], None), Ok(()));
+
     check(&own(&[&top, &via], None), Err("pathlen:1"));
+
     let other = root(|it| it.distinguished_name.push(DnType::OrganizationName, "other"));
     check(&own(&[&via, &other], None), Err("was not issued by"));
     check(&own(&[&via], None), Err("not a root"));
+
     let two = under(&via, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
     check(
         &own(&[&two, &via, &top], None),
         Err("intermediate 2 has pathlen:1; it must be at least 2"),
     );
+
     let none = under(&top, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
     check(&own(&[&none, &top], None), Err("pathlen:0"));
+
     let short = under(&top, |it| it.not_after = moment(now() + Duration::from_secs(89 * DAY)));
     check(&own(&[&short, &top], None), Err("90 more days"));
+
     // A root of the same name that did not sign the intermediate.
     let twin = root(|_| {});
     check(&own(&[&via, &twin], None), Err("signature"));
+
     let namesake = under(&top, |it| it.distinguished_name = top.params.distinguished_name.clone());
     check(&own(&[&namesake, &top], None), Err("same subject"));
+
     let issuer = Issuer::from_params(&top.params, &top.key);
     let with_root_key = via.params.signed_by(&top.key, &issuer).unwrap().der().to_vec().into();
     check(&CustomRoot { via: vec![with_root_key], ..own(&[&top], None) }, Err("same key"));
+
     let deep = vec![&via, &via, &via, &via, &top];
     check(&own(&deep, None), Err("more than"));
 }
@@ -234,6 +247,7 @@ fn pem_files_are_parsed_strictly() {
     let (upper, lower) = (block("CERTIFICATE", &top.der), block("CERTIFICATE", &via.der));
     let key = block("PRIVATE KEY", via.key.serialized_der());
     let chain = lower.clone() + &upper;
+
     let read = custom_root_from_pem(&chain, Some(&key), Some(&chain)).unwrap();
     assert_eq!(
         read,
@@ -246,10 +260,12 @@ fn pem_files_are_parsed_strictly() {
         split_certificates(read.cross.as_ref().unwrap()).unwrap(),
         [via.der.clone(), top.der.clone()]
     );
+
     let refused = |cert: &str, key: Option<&str>, part: &str| {
         let rejection = custom_root_from_pem(cert, key, None).unwrap_err().to_string();
         assert!(rejection.contains(part) && !rejection.contains("MIG"), "{rejection}");
     };
+
     refused("", None, "must contain only certificates");
     refused(
         "-----BEGIN CERTIFICATE-----\n!!!\n-----END CERTIFICATE-----\n",
@@ -262,6 +278,7 @@ fn pem_files_are_parsed_strictly() {
     refused(&upper, Some(&key.repeat(2)), "one private key");
     refused(&upper, Some(&block("EC PRIVATE KEY", b"x")), "openssl pkcs8 -topk8");
     refused(&upper, Some(&block("ENCRYPTED PRIVATE KEY", b"x")), "encrypted");
+
     assert!(split_certificates(&Bytes::new()).is_err());
     assert!(split_certificates(&Bytes::from_static(b"x")).is_err());
     assert!(split_certificates(&top.der.repeat(9).into()).is_err());
@@ -277,6 +294,7 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
     );
     let old_via = under(&old, |_| {});
     let days = |days: u64| Duration::from_secs(days * DAY);
+
     let cross = |by: &TestCertificate, change: &dyn Fn(&mut CertificateParams)| -> Bytes {
         let mut params = new.params.clone();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -291,6 +309,7 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
             .to_vec()
             .into()
     };
+
     let plain = CertificateAuthority { root: old.der.clone(), ..CertificateAuthority::default() };
     let with_via = CertificateAuthority { via: vec![old_via.der.clone()], ..plain.clone() };
     let check = |cross: &Bytes, in_force: &CertificateAuthority, expect: Result<usize, &str>| match (
@@ -301,13 +320,17 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
         (Err(rejection), Err(part)) => assert!(rejection.to_string().contains(part), "{rejection}"),
         (got, expect) => panic!("{got:?} instead of {expect:?}"),
     };
+
     check(&cross(&old, &|_| {}), &plain, Ok(1));
     check(&cross(&old, &|_| {}), &with_via, Ok(1));
+
     // The intermediate of the active CA is appended if necessary.
     check(&cross(&old_via, &|_| {}), &with_via, Ok(2));
     check(&[cross(&old_via, &|_| {}), old_via.der.clone()].concat().into(), &with_via, Ok(2));
+
     check(&cross(&old_via, &|_| {}), &plain, Err("does not lead to"));
     check(&cross(&new, &|_| {}), &plain, Err("does not lead to"));
+
     check(&new.der, &plain, Err("valid for too long"));
     check(
         &cross(&old, &|it| it.not_after = moment(now() + days(366))),
@@ -319,11 +342,13 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
         &plain,
         Err("1 more days"),
     );
+
     check(&cross(&old, &|it| it.is_ca = IsCa::ExplicitNoCa), &plain, Err("CA:TRUE"));
     let renamed =
         |it: &mut CertificateParams| it.distinguished_name.push(DnType::OrganizationName, "other");
     check(&cross(&old, &renamed), &plain, Err("does not match the signing certificate"));
     check(&old.der, &plain, Err("does not match the signing certificate"));
+
     // A root with the name of the old one, but another key.
     let twin = CertificateAuthority { root: root(|_| {}).der, ..CertificateAuthority::default() };
     check(&cross(&old, &|_| {}), &twin, Err("signature"));

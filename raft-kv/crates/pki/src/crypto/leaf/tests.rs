@@ -112,16 +112,20 @@ fn nothing_but_the_key_comes_from_a_request() {
             params.custom_extensions.push(extension);
         }),
     ];
+
     for (key, request) in requests {
         let public = request_public_key(&request).unwrap();
         assert_eq!(public, key.subject_public_key_info());
+
         let (asked, plain) =
             (make(Role::Worker, &public, 1), make(Role::Worker, &NodeKey::generate().public(), 1));
         let expect = Identity { cluster: ClusterId(0xc1), node: NodeId(0xa1), role: Role::Worker };
         assert_eq!(Identity::from_cert(&asked).unwrap(), expect);
+
         let (_, asked) = X509Certificate::from_der(&asked).unwrap();
         let (_, plain) = X509Certificate::from_der(&plain).unwrap();
         assert_eq!(asked.subject(), plain.subject());
+
         let ids = |cert: &X509Certificate<'_>| -> Vec<String> {
             cert.extensions().iter().map(|ext| ext.oid.to_string()).collect()
         };
@@ -139,15 +143,18 @@ fn invalid_certificate_requests_are_rejected() {
     assert!(request_public_key(b"").is_err());
     assert!(request_public_key(&[good.clone(), vec![0]].concat()).is_err());
     assert!(request_public_key(&vec![0x30; MAX_CSR_BYTES + 1]).is_err());
+
     let (_, huge) = hostile(|params| {
         for n in 0..2000 {
             params.subject_alt_names.push(SanType::DnsName(format!("h{n}").try_into().unwrap()));
         }
     });
     assert!(request_public_key(&huge).is_err());
+
     let other_kind = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let other_kind = CertificateParams::default().serialize_request(&other_kind).unwrap();
     assert!(request_public_key(other_kind.der()).is_err());
+
     // A flipped bit is either detected or in a part that is not used.
     let key = request_public_key(&good).unwrap();
     for bit in 0..good.len() * 8 {
@@ -165,6 +172,7 @@ fn an_identity_is_read_strictly() {
     assert!(Identity::from_cert(root.cert_der()).is_err());
     assert!(Identity::from_cert(b"x").is_err());
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+
     let check = |names: &[(DnType, &str)], good: bool| {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -174,10 +182,12 @@ fn an_identity_is_read_strictly() {
         let cert = params.signed_by(&key, &root.issuer()).unwrap();
         assert_eq!(Identity::from_cert(cert.der()).is_ok(), good, "{names:?}");
     };
+
     use DnType::{
         CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU,
     };
     let (node, cluster) = ("00000000000000a1", "00000000000000c1");
+
     check(&[(CN, node), (OU, "manager"), (O, cluster)], true);
     check(&[(CN, node), (OU, "Manager"), (O, cluster)], false);
     check(&[(CN, node), (OU, "root"), (O, cluster)], false);
@@ -188,6 +198,7 @@ fn an_identity_is_read_strictly() {
     check(&[(CN, "0000000000000000"), (OU, "manager"), (O, cluster)], false);
     check(&[(CN, node), (OU, "manager"), (O, "x")], false);
     check(&[(CN, node), (OU, "manager"), (O, cluster), (C, "CH")], false);
+
     let id = || DnType::CustomDnType(SERIAL_NUMBER.to_vec());
     check(&[(CN, "alice"), (id(), node), (OU, "client"), (O, cluster)], true);
     check(&[(CN, node), (OU, "client"), (O, cluster)], false);
@@ -236,7 +247,9 @@ fn signed_elsewhere(
     }
     name.push(DnType::OrganizationalUnitName, role.as_str());
     name.push(DnType::OrganizationName, subject.cluster.to_string());
-    (params.not_before, params.not_after) = (moment(at(NOW)), moment(at(NOW + 86_400)));
+
+    params.not_before = moment(at(NOW));
+    params.not_after = moment(at(NOW + 86_400));
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -244,6 +257,7 @@ fn signed_elsewhere(
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.subject_alt_names = alternative_names(&subject.hosts);
+
     change(&mut params);
     let public = SubjectPublicKeyInfo::from_der(&key.public()).unwrap();
     let root = RootKey::generate(ClusterId(0xc1), at(NOW));
@@ -251,10 +265,16 @@ fn signed_elsewhere(
 }
 
 fn check_answer(leaf: &[u8], role: Role, key: &NodeKey) -> Result<(), Rejection> {
-    let asked = (at(NOW - 3600), at(NOW + 90 * 86_400));
+    let validity = (at(NOW - 3600), at(NOW + 90 * 86_400));
     // Only client certificates contain a name.
     let name = if role == Role::Client { "alice".into() } else { String::new() };
-    check_external_leaf(leaf, &Subject { name, ..subject(role) }, &key.public(), asked, at(NOW + 1))
+    check_external_leaf(
+        leaf,
+        &Subject { name, ..subject(role) },
+        &key.public(),
+        validity,
+        at(NOW + 1),
+    )
 }
 
 #[test]
@@ -263,6 +283,7 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
     use DnType::{
         CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU,
     };
+
     let renamed = |kind: DnType, value: &'static str| -> Change {
         Box::new(move |it| {
             it.distinguished_name.remove(kind.clone());
@@ -276,6 +297,7 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
         Box::new(|it| it.extended_key_usages = usages)
     };
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
+
     let cases: Vec<(Change, &str)> = vec![
         (Box::new(|it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "CA certificate"),
         (renamed(CN, "00000000000000a2"), "subject"),
@@ -318,10 +340,12 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
             "critical extension",
         ),
     ];
+
     let key = NodeKey::generate();
     for role in [Role::Manager, Role::Client, Role::Worker] {
         let good = signed_elsewhere(role, &key, |_| {});
         check_answer(&good, role, &key).unwrap();
+
         // Missing optional names are accepted.
         check_answer(
             &signed_elsewhere(role, &key, |it| it.subject_alt_names.truncate(1)),
@@ -329,21 +353,25 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
             &key,
         )
         .unwrap();
+
         check_answer(&good, role, &NodeKey::generate()).unwrap_err();
         for other in [Role::Manager, Role::Client, Role::Worker] {
             assert_eq!(check_answer(&good, other, &key).is_ok(), other == role);
         }
     }
+
     for (change, part) in cases {
         let leaf = signed_elsewhere(Role::Manager, &key, change);
         let rejection = check_answer(&leaf, Role::Manager, &key).unwrap_err().to_string();
         assert!(rejection.contains(part), "{part}: {rejection}");
     }
+
     let renamed = signed_elsewhere(Role::Client, &key, |it| {
         it.distinguished_name.remove(CN);
         it.distinguished_name.push(CN, "root");
     });
     assert!(check_answer(&renamed, Role::Client, &key).is_err());
+
     check_answer(b"rubbish", Role::Manager, &key).unwrap_err();
 }
 
@@ -386,22 +414,27 @@ proptest::proptest! {
                 params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
             }
         });
+
         if let Some((index, to)) = bent {
             let index = index % request.len();
             request[index] = to;
         }
+
         let Ok(public) = request_public_key(&request) else { return Ok(()) };
         proptest::prop_assert_eq!(&public, &key.subject_public_key_info());
+
         let leaf = make(role, &public, 1);
         let plain = NodeKey::generate();
         let (asked, decided) = (leaf.clone(), make(role, &plain.public(), 1));
         let (_, asked) = X509Certificate::from_der(&asked).unwrap();
         let (_, decided) = X509Certificate::from_der(&decided).unwrap();
+
         let expect = Identity { cluster: ClusterId(0xc1), node: NodeId(0xa1), role };
         proptest::prop_assert_eq!(Identity::from_cert(&leaf).unwrap(), expect);
         proptest::prop_assert_eq!(asked.subject().as_raw(), decided.subject().as_raw());
         proptest::prop_assert_eq!(asked.validity(), decided.validity());
         proptest::prop_assert_eq!(asked.extensions().len(), decided.extensions().len());
+
         for (one, other) in asked.extensions().iter().zip(decided.extensions()) {
             proptest::prop_assert_eq!(&one.oid, &other.oid);
             proptest::prop_assert_eq!(one.critical, other.critical);

@@ -147,8 +147,8 @@ pub fn pin_exists(
     if revision <= 0 {
         return Ok(false);
     }
-    let found = Pins::read(view, &pin_key(revision, ""), &pin_key(revision + 1, ""))?;
-    Ok(found.0.iter().any(|(_, prefix)| range.is_below(prefix)))
+    let pins = Pins::read(view, &pin_key(revision, ""), &pin_key(revision + 1, ""))?;
+    Ok(pins.0.iter().any(|(_, prefix)| range.is_below(prefix)))
 }
 
 /// Returns whether a version that was created at `made` and superseded at `end` is visible at one

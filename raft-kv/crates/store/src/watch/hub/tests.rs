@@ -201,9 +201,11 @@ fn filters_and_previous_values_are_as_asked() {
     let [puts, deletes, prev] =
         [ask(false, true, false), ask(true, false, false), ask(false, false, true)]
             .map(|request| world.hub.add(request).unwrap());
+
     let both = RevisionEvents { revision: 2, events: vec![put("a", 2), delete("b", 2)] };
     world.publish(both.clone());
     assert!(world.publish(change(3, "c")).is_empty());
+
     let mut events = |id| {
         let batches = world.drain(id, EVERYTHING, 1);
         batches
@@ -213,6 +215,7 @@ fn filters_and_previous_values_are_as_asked() {
             .collect::<Vec<_>>()
     };
     let bare = |event: Event| Event { prev: None, ..event };
+
     assert_eq!(events(puts), [bare(put("a", 2)), bare(put("c", 3))]);
     assert_eq!(events(deletes), [bare(delete("b", 2))]);
     assert_eq!(events(prev), [put("a", 2), delete("b", 2), put("c", 3)]);
@@ -291,7 +294,8 @@ fn events_in_memory_survive_a_compaction() {
 fn etcd_17529_a_starved_watcher_loses_nothing() {
     let mut world = HubTest::new(500);
     let slow = world.watch(KeyRange::prefix("a"), 0);
-    let mut got = Vec::new();
+
+    let mut events = Vec::new();
     for round in 0..50 {
         let first = 2 + round * 10;
         world.fill(first..=first + 9, "a1 b a2");
@@ -299,18 +303,19 @@ fn etcd_17529_a_starved_watcher_loses_nothing() {
         // revisions are added.
         match world.hub.poll(slow, 1) {
             WatchPoll::Batch(batch) => {
-                got.extend(changes_of(&batch).iter().map(|change| change.revision))
+                events.extend(changes_of(&batch).iter().map(|change| change.revision))
             }
             WatchPoll::Read(HistoryRange { from, .. }) => {
                 let batch = world.hub.supply(slow, &world.read(from, from));
-                got.extend(batch.iter().flat_map(changes_of).map(|change| change.revision));
+                events.extend(batch.iter().flat_map(changes_of).map(|change| change.revision));
             }
             WatchPoll::Idle | WatchPoll::Again => panic!("it is owed events"),
         }
     }
-    assert_eq!(got, (2..=51).collect::<Vec<_>>());
-    got.extend(world.revisions(slow));
-    assert_eq!(got, (2..=501).collect::<Vec<_>>());
+
+    assert_eq!(events, (2..=51).collect::<Vec<_>>());
+    events.extend(world.revisions(slow));
+    assert_eq!(events, (2..=501).collect::<Vec<_>>());
 }
 
 /// etcd #18089: an unsynced watcher silently lost events because of a compaction.
@@ -343,18 +348,22 @@ fn etcd_15271_a_snapshot_repeats_and_skips_nothing() {
     let behind = world.watch(KeyRange::key("a"), 0);
     let other = world.watch(KeyRange::key("b"), 0);
     let future = world.watch(KeyRange::key("a"), 40);
+
     world.fill(2..=10, "a");
     assert_eq!(world.revisions(idle), (2..=10).collect::<Vec<_>>());
+
     for revision in 11..=30 {
         world.log.insert(revision, change(revision, "a"));
     }
     assert_eq!(world.hub.advance(30), [idle, other]);
     assert_eq!(world.hub.progress(idle), None);
+
     world.publish(change(31, "a"));
     assert_eq!(world.revisions(idle), (11..=31).collect::<Vec<_>>());
     assert_eq!(world.revisions(behind), (2..=31).collect::<Vec<_>>());
     assert!(world.revisions(other).is_empty());
     assert_eq!(world.hub.progress(other), Some(31));
+
     // The revision jumps beyond the start of a future watcher, which receives events from its start
     // on.
     for revision in 32..=45 {
@@ -444,16 +453,19 @@ fn in_parts(range: KeyRange, size: usize) -> Vec<String> {
 fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
     let mut world = HubTest::new(1 << 20);
     let id = world.watch(range, 0);
+
     let large = change(2, "a b c d e f g");
     // The revision is not in memory.
     world.publish_large(&large);
     world.publish(change(3, "a"));
+
     let records: Vec<RevisionEvents> = large
         .events
         .chunks(size)
         .map(|events| RevisionEvents { revision: 2, events: events.to_vec() })
         .collect();
     let mut received = Vec::new();
+
     for _ in 0..20 {
         let range = match world.hub.poll(id, EVERYTHING) {
             WatchPoll::Idle => return received,
@@ -466,10 +478,12 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
             }
             other => panic!("{other:?}"),
         };
+
         let part = range.part as usize;
         let rest = (records.len() > part + 1).then_some(range.part + 1);
         let history = HistoryChunk { range, changes: Ok(vec![records[part].clone()]), rest };
         received.extend(world.hub.supply(id, &history));
+
         assert_eq!(world.hub.supply(id, &history), None, "an answer given twice");
     }
     panic!("it never ends: {received:?}")

@@ -54,12 +54,14 @@ fn run(steps: &[Step]) -> Result<(), String> {
     let mut hub = WatchHub::new(WatchHubOptions::default(), 1);
     let mut owed: Vec<Vec<Revision>> = vec![Vec::new(); 9];
     let mut streams: Vec<Stream> = Vec::new();
+
     for _ in 0..3 {
         let ranges = (0u8..8).map(|key| KeyRange::key(vec![key])).chain([KeyRange::all()]);
         let request = |range| WatchRequest { range, ..WatchRequest::default() };
         let ids = ranges.map(|range| hub.add(request(range)).expect("it is valid")).collect();
         streams.push(Stream { ids, ready: ReadyQueue::default(), got: vec![Vec::new(); 9] });
     }
+
     for step in steps {
         match step {
             Step::Publish(keys) => {
@@ -81,6 +83,7 @@ fn run(steps: &[Step]) -> Result<(), String> {
             }
         }
     }
+
     for stream in &mut streams {
         while stream.turn(&mut hub)? {}
         if stream.got != owed {
@@ -90,6 +93,7 @@ fn run(steps: &[Step]) -> Result<(), String> {
             return Err("nobody has anything, and yet not all are synced".into());
         }
     }
+
     Ok(())
 }
 
@@ -123,9 +127,9 @@ fn watchers_are_served_in_order() {
     ready.wake(3);
     ready.forget(2);
     ready.forget(9);
-    assert_eq!(
-        (ready.len(), ready.take(), ready.take(), ready.take()),
-        (2, Some(1), Some(3), None)
-    );
+    assert_eq!(ready.len(), 2);
+    assert_eq!(ready.take(), Some(1));
+    assert_eq!(ready.take(), Some(3));
+    assert_eq!(ready.take(), None);
     assert!(ready.is_empty());
 }

@@ -94,6 +94,7 @@ impl WatcherLog {
                 };
                 kind && self.request.range.contains(&event.kv.key)
             });
+
             if !self.request.prev_kv {
                 events.iter_mut().for_each(|event| event.prev = None);
             }
@@ -101,10 +102,12 @@ impl WatcherLog {
                 owed.push(RevisionEvents { revision: change.revision, events });
             }
         }
+
         // This single comparison covers order, duplicates, gaps, complete revisions and filters.
         if owed == self.got {
             return Ok(());
         }
+
         let revisions = |changes: &[RevisionEvents]| {
             changes.iter().map(|change| change.revision).collect::<Vec<_>>()
         };
@@ -129,6 +132,7 @@ impl WatcherLog {
         if self.compacted {
             return Err(format!("watcher {} got {batch:?} after its end", self.id));
         }
+
         match batch {
             WatchBatch::Changes(changes) => {
                 self.got.extend(changes);
@@ -179,6 +183,7 @@ impl HistoryTest {
     ) -> Result<bool, String> {
         let world = &mut self.world;
         let watcher = &mut self.watchers[watcher_index];
+
         let batch = match world.hub.poll(watcher.id, max_bytes) {
             WatchPoll::Idle => return Ok(false),
             WatchPoll::Again => None,
@@ -192,6 +197,7 @@ impl HistoryTest {
                 world.hub.supply(watcher.id, &world.read(from, read_to))
             }
         };
+
         if let Some(batch) = batch {
             self.counts[0] += 1;
             self.counts[2] += usize::from(matches!(batch, WatchBatch::Compacted(_)));
@@ -229,6 +235,7 @@ impl HistoryTest {
     fn step(&mut self, step: &Step) -> Result<(), String> {
         let watcher_index =
             |number: usize, of: &[WatcherLog]| (!of.is_empty()).then(|| number % of.len());
+
         match step {
             Step::Publish(keys) => {
                 let change = self.change(self.world.hub.head() + 1, keys);
@@ -276,6 +283,7 @@ impl HistoryTest {
                 }
             }
         }
+
         Ok(())
     }
 

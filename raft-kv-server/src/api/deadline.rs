@@ -206,21 +206,21 @@ impl UnfinishedMessage {
     fn advance(&mut self, mut bytes: &[u8]) -> bool {
         let mut completes = false;
         while !bytes.is_empty() {
-            let taken = if self.arrived < PREFIX_BYTES {
-                let taken = bytes.len().min(PREFIX_BYTES - self.arrived);
-                self.prefix[self.arrived..][..taken].copy_from_slice(&bytes[..taken]);
-                if self.arrived + taken == PREFIX_BYTES {
+            let len = if self.arrived < PREFIX_BYTES {
+                let len = bytes.len().min(PREFIX_BYTES - self.arrived);
+                self.prefix[self.arrived..][..len].copy_from_slice(&bytes[..len]);
+                if self.arrived + len == PREFIX_BYTES {
                     self.missing = message_len(self.prefix);
                 }
-                taken
+                len
             } else {
-                let taken = bytes.len().min(self.missing);
-                self.missing -= taken;
-                taken
+                let len = bytes.len().min(self.missing);
+                self.missing -= len;
+                len
             };
 
-            self.arrived += taken;
-            bytes = &bytes[taken..];
+            self.arrived += len;
+            bytes = &bytes[len..];
             if self.arrived >= PREFIX_BYTES && self.missing == 0 {
                 *self = Self { longest: self.longest.max(self.arrived), ..Self::default() };
                 completes = true;
@@ -313,12 +313,10 @@ mod tests {
         // The second call waits for the lock that the first one holds.
         let mut waits = tonic::Request::new(lock());
         waits.metadata_mut().insert("grpc-timeout", "30m".parse().unwrap());
-        let ended = tokio::time::timeout(Duration::from_secs(20), client.lock(waits)).await;
-        let status = ended.expect("the member ends the call").unwrap_err();
-        assert_eq!(
-            (status.code(), status.message()),
-            (Code::DeadlineExceeded, "context deadline exceeded")
-        );
+        let result = tokio::time::timeout(Duration::from_secs(20), client.lock(waits)).await;
+        let status = result.expect("the member ends the call").unwrap_err();
+        assert_eq!(status.code(), Code::DeadlineExceeded);
+        assert_eq!(status.message(), "context deadline exceeded");
     }
 
     /// Part of a message, followed by nothing or by single bytes.
@@ -329,6 +327,7 @@ mod tests {
         let message = put.encode_to_vec();
         let part =
             Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message[..2]].concat());
+
         for drips in [false, true] {
             let first = Ok::<_, Infallible>(Frame::data(part.clone()));
             let rest = stream::unfold((), move |()| async move {
@@ -343,6 +342,7 @@ mod tests {
                 .header("content-type", "application/grpc")
                 .body(Body::new(body))
                 .unwrap();
+
             let kv = KvServer::new(KvService::new(one.etcd.clone()));
             let mut kv =
                 Deadlines { is_streaming: false, inner: kv, read: Duration::from_millis(30) };
@@ -364,10 +364,12 @@ mod tests {
         assert_eq!(stream.chunks(1).filter(|part| unfinished.advance(part)).count(), 4);
         for step in 2..stream.len() {
             let last = stream.chunks(step).map(|part| unfinished.advance(part)).last();
-            assert_eq!((last, unfinished.arrived), (Some(true), 0), "{step} bytes at a time");
+            assert_eq!(last, Some(true), "{step} bytes at a time");
+            assert_eq!(unfinished.arrived, 0, "{step} bytes at a time");
         }
         assert!(unfinished.advance(&[message(3), message(9)[..7].to_vec()].concat()));
-        assert_eq!((unfinished.arrived, unfinished.missing), (7, 7));
+        assert_eq!(unfinished.arrived, 7);
+        assert_eq!(unfinished.missing, 7);
         assert!(!unfinished.advance(&[7; 6]) && unfinished.advance(&[7]));
     }
 
@@ -382,8 +384,8 @@ mod tests {
             let mut body = TimedMessages::new(body, within, None, true);
             body.frame().await.unwrap().unwrap();
             body.frame().await.unwrap().unwrap();
-            let ended = tokio::time::timeout(10 * within, body.frame()).await;
-            assert_eq!(ended.is_ok_and(|frame| frame.unwrap().is_err()), expect, "{end} bytes");
+            let result = tokio::time::timeout(10 * within, body.frame()).await;
+            assert_eq!(result.is_ok_and(|frame| frame.unwrap().is_err()), expect, "{end} bytes");
         }
     }
 

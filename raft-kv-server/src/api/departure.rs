@@ -67,7 +67,7 @@ impl EtcdApi {
                     }
                 }
                 if changes.changed().await.is_err() {
-                    // The member has stopped, which the stream reports by itself.
+                    // The member has stopped, which the stream reports on its own.
                     pending::<()>().await;
                 }
             }
@@ -104,6 +104,6 @@ async fn leaderless(mut leadership: Receiver<Leadership>, time: Duration) {
             break;
         }
     }
-    // The member has stopped, which the stream reports by itself.
+    // The member has stopped, which the stream reports on its own.
     pending().await
 }

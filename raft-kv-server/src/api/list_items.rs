@@ -126,7 +126,8 @@ impl ItemCounter {
         let Some(&(message, end)) = self.open.last() else {
             if let Ok(prefix) = <[u8; PREFIX_BYTES]>::try_from(&self.head[..]) {
                 self.open.push((self.request, message_len(prefix)));
-                (self.position, self.next_field) = (0, 0);
+                self.position = 0;
+                self.next_field = 0;
                 self.head.clear();
             }
             return;

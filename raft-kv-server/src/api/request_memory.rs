@@ -560,6 +560,7 @@ mod tests {
             });
             let body = memory.count_body(Request::new(Body::from_stream(parts)), None).into_body();
             TimedBody::new(body, REQUEST_READ_TIMEOUT).collect().await?;
+
             assert!(budget.used() <= 32 * MIB, "a caller has half of the budget");
             for (node, bytes) in [(1, 100), (2, MIB)] {
                 request(&budget, node, bytes)?
@@ -572,6 +573,7 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
             Ok::<_, axum::BoxError>(())
         };
+
         let connect = |_| Connection::new().serve(join_all((0..bodies).map(|_| serve())));
         let results = join_all((0..connections).map(connect)).await;
         assert_eq!(budget.used(), 0);

@@ -366,16 +366,16 @@ impl ResponseBudget {
     where
         F: Future<Output = Result<A, Error>>,
     {
-        let mut held = BudgetPermit::default();
+        let mut permit = BudgetPermit::default();
         loop {
             let bytes = size(&response);
-            if let Some(held) = self.try_resize(held, bytes) {
-                return Ok((response, held));
+            if let Some(permit) = self.try_resize(permit, bytes) {
+                return Ok((response, permit));
             }
 
             drop(response);
             // Take extra budget, because the response may grow in the meantime.
-            held = self
+            permit = self
                 .take(if bytes > SMALL_RESPONSE_BYTES {
                     bytes + bytes / 4
                 } else {
@@ -394,8 +394,8 @@ impl ResponseBudget {
         if let Some(_waiting) = self.shared.waiting.try_take(self.caller, bytes, false) {
             return Ok(self.take(bytes).await);
         }
-        let taken = tokio::time::timeout(timeout, self.take(bytes)).await;
-        taken.map_err(|_| Error::NotDone(NotDone::Busy))
+        let result = tokio::time::timeout(timeout, self.take(bytes)).await;
+        result.map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
     /// Keeps as much of the held budget as `bytes` need, and releases the rest.
@@ -410,7 +410,7 @@ impl ResponseBudget {
         BudgetPermit(Some(Arc::new(held)))
     }
 
-    /// Exchanges the held budget for that of `bytes`. Returns `None` instead of waiting for more.
+    /// Exchanges the held budget for a budget of `bytes`. Returns `None` instead of waiting for more.
     pub fn try_resize(&self, held: BudgetPermit, bytes: usize) -> Option<BudgetPermit> {
         if held.0.as_ref().is_some_and(|held| bytes <= held.bytes) {
             return Some(self.shrink(held, bytes));

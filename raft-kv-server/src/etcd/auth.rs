@@ -100,14 +100,14 @@ fn names(view: AuthQueryResponse) -> Result<Vec<String>, Status> {
 }
 
 fn permission(given: Option<authpb::Permission>) -> Result<Permission, Status> {
-    let given = given.ok_or_else(|| rejected(AuthRejection::PermissionMissing.into()))?;
-    let kind = match authpb::permission::Type::try_from(given.perm_type) {
+    let permission = given.ok_or_else(|| rejected(AuthRejection::PermissionMissing.into()))?;
+    let kind = match authpb::permission::Type::try_from(permission.perm_type) {
         Ok(authpb::permission::Type::Read) => Kind::Read,
         Ok(authpb::permission::Type::Write) => Kind::Write,
         Ok(authpb::permission::Type::Readwrite) => Kind::ReadWrite,
         Err(_) => return Err(rejected(Rejection::invalid("permission", "its type is unknown"))),
     };
-    Ok(Permission { kind, range: KeyRange::span(given.key, given.range_end) })
+    Ok(Permission { kind, range: KeyRange::span(permission.key, permission.range_end) })
 }
 
 fn shown(permission: Permission) -> authpb::Permission {

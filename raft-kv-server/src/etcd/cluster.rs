@@ -108,9 +108,9 @@ impl Cluster for EtcdApi {
         let request = request.into_inner();
         let (_, members) = client.members().await.map_err(status)?;
         let known = members.into_iter().find(|member| member.record.id == id);
-        let known = known.ok_or_else(|| status(Rejection::MemberNotFound { id }.into()))?;
+        let member = known.ok_or_else(|| status(Rejection::MemberNotFound { id }.into()))?;
         let addr = address(&request.peer_ur_ls)?;
-        let record = MemberRecord { addr, ..known.record };
+        let record = MemberRecord { addr, ..member.record };
 
         let (header, members) = client.update_member(record).await.map_err(status)?;
         let members = self.listed(members);

@@ -250,6 +250,7 @@ mod tests {
             Identity { cluster: one.etcd.cluster(), node: one.etcd.member(), role: Role::Manager };
         let certificate = ClientCertificate::new(identity, Default::default());
         let key = |number: usize| Bytes::from(format!("k{number}"));
+
         for number in 0..9 {
             let value = "v".repeat(number * number * 100).into();
             let put = framed(pb::PutRequest { key: key(number), value, ..Default::default() });
@@ -257,6 +258,7 @@ mod tests {
             let (_, status) = read(calls.respond(KeyCall::Put, put, &certificate).await).await;
             assert_eq!(status.unwrap().code(), Code::Ok);
         }
+
         let range = |from, to| pb::RangeRequest {
             key: key(from),
             range_end: key(to),
@@ -295,16 +297,18 @@ mod tests {
             ("DeleteRange", None, vec![&delete[..]]),
             ("Txn", None, vec![&txn[..]]),
         ];
+
         for (name, encoding, parts) in cases {
             let path = format!("/etcdserverpb.KV/{name}");
             let call = KeyCall::of(&path).unwrap();
             let own =
                 read(calls.respond(call, request(&path, encoding, &parts), &certificate).await)
                     .await;
-            let mut asked = request(&path, encoding, &parts);
-            asked.extensions_mut().insert(certificate.clone());
-            let Ok(theirs) = tonic.clone().oneshot(asked).await;
+            let mut request = request(&path, encoding, &parts);
+            request.extensions_mut().insert(certificate.clone());
+            let Ok(theirs) = tonic.clone().oneshot(request).await;
             let theirs = read(theirs).await;
+
             let text =
                 |status: Option<Status>| status.map(|it| (it.code(), it.message().to_owned()));
             assert_eq!(

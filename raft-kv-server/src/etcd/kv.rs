@@ -139,8 +139,8 @@ impl KvService {
         if request.is_read_only() {
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
             let budget = self.etcd.budget_for(&client);
-            let found = budget.fetch(size, || client.txn(request.clone())).await;
-            let ((header, response), permit) = found.map_err(status)?;
+            let result = budget.fetch(size, || client.txn(request.clone())).await;
+            let ((header, response), permit) = result.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
         }
 
@@ -208,12 +208,12 @@ impl Kv for KvService {
             // they are sent as a single part.
             (_, SortOrder::None) if !request.has_filters() => {
                 let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
-                let found = budget.fetch(size, || client.range_as(request.clone())).await;
-                let ((header, response), permit) = found.map_err(status)?;
-                let whole = RangeStreamResponse {
+                let result = budget.fetch(size, || client.range_as(request.clone())).await;
+                let ((header, response), permit) = result.map_err(status)?;
+                let full_response = RangeStreamResponse {
                     range_response: Some(convert::range_response(header, response)),
                 };
-                let parts = stream::iter([(Ok(whole), permit)]);
+                let parts = stream::iter([(Ok(full_response), permit)]);
                 return Ok(budget.respond_with(parts));
             }
             _ => {}

@@ -49,12 +49,12 @@ impl LargeRange {
         let Self { client, request, budget } = self;
         let (header, measured) =
             client.measure_range(request.clone(), measure).await.map_err(status::status)?;
-        let whole = head(header, &measured);
-        let len = u32::try_from(whole.len() as u64 + measured.sum).map_err(|_| {
+        let full_response = head(header, &measured);
+        let len = u32::try_from(full_response.len() as u64 + measured.sum).map_err(|_| {
             Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages")
         })?;
 
-        let first = Bytes::from([&prefix(len)[..], &whole].concat());
+        let first = Bytes::from([&prefix(len)[..], &full_response].concat());
         let rest =
             message_parts(open(&client, request, header).await?, measured.sum, budget.clone());
         let frames = stream::iter([Ok(Frame::data(first))]).chain(rest);
@@ -180,7 +180,7 @@ fn message_parts(
     let parts = stream::unfold(start, |state| async move {
         let (mut range, left, budget, sent) = state?;
         drop(sent);
-        let held = budget.take(RANGE_CHUNK_BYTES).await;
+        let permit = budget.take(RANGE_CHUNK_BYTES).await;
 
         let changed = || Status::internal("the range changed while it was being sent");
         let status = match range.next().await {
@@ -190,7 +190,7 @@ fn message_parts(
                 if let Some(left) = left.checked_sub(part.len() as u64) {
                     return Some((
                         vec![Frame::data(part.into())],
-                        Some((range, left, budget, held)),
+                        Some((range, left, budget, permit)),
                     ));
                 }
                 changed()
@@ -237,8 +237,8 @@ pub(super) fn chunks(
         let held = budget.take(RANGE_CHUNK_BYTES).await;
         match range.next().await.transpose()? {
             Ok(chunk) => {
-                let held = budget.shrink(held, convert::kvs_bytes(&chunk.response.kvs));
-                Some(((Ok(chunk), held), Some((range, budget))))
+                let permit = budget.shrink(held, convert::kvs_bytes(&chunk.response.kvs));
+                Some(((Ok(chunk), permit), Some((range, budget))))
             }
             Err(error) => Some(((Err(status::status(error)), BudgetPermit::default()), None)),
         }
@@ -284,12 +284,13 @@ mod tests {
         let check = |status: Status, code: Code, text: &str| {
             let response = with_go_error(status.into_http::<Body>());
             let status = Status::from_header_map(response.headers()).expect("an error status");
-            assert_eq!((status.code(), status.message()), (code, text));
+            assert_eq!(status.code(), code);
+            assert_eq!(status.message(), text);
         };
-        let found = "Error, decoded message length too large: found 3000009 bytes, the limit is: \
+        let oversize_message = "Error, decoded message length too large: found 3000009 bytes, the limit is: \
                      2097152 bytes";
         let text = "grpc: received message larger than max (3000009 vs. 2097152)";
-        check(Status::out_of_range(found), Code::ResourceExhausted, text);
+        check(Status::out_of_range(oversize_message), Code::ResourceExhausted, text);
         let compacted = "etcdserver: mvcc: required revision has been compacted";
         check(Status::out_of_range(compacted), Code::OutOfRange, compacted);
         let response = with_go_error(http::Response::new(Body::empty()));

@@ -92,8 +92,8 @@ fn all_parts(
 
         request.page = page.next.take();
         let part = part(header, page);
-        let held = budget.shrink(held, part.encoded_len());
-        Some(((Ok(part), held), request.page.is_some().then_some((client, request, budget))))
+        let permit = budget.shrink(held, part.encoded_len());
+        Some(((Ok(part), permit), request.page.is_some().then_some((client, request, budget))))
     })
 }
 

@@ -83,7 +83,7 @@ pub fn decode<T: FromJson>(body: &[u8]) -> Result<T, Status> {
 /// Reads a complete body, which must arrive `within` the given time.
 pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, Status> {
     let body = TimedBody::new(body, within);
-    let whole = Limited::new(body, BOUNDS.bytes).collect().await.map_err(|error| {
+    let body = Limited::new(body, BOUNDS.bytes).collect().await.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             rejected(JsonError::TooLarge)
         } else {
@@ -91,7 +91,7 @@ pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, St
                 .unwrap_or_else(|| Status::cancelled("the request body is incomplete"))
         }
     })?;
-    Ok(whole.to_bytes())
+    Ok(body.to_bytes())
 }
 
 /// Extracts the reason why this member stopped reading a body. Returns `None` if it was the client

@@ -253,15 +253,18 @@ mod tests {
             fs::write(&key, files.key).unwrap();
         };
         let read = || ClientTlsFiles::read(None, Some(cert.clone()), Some(key.clone())).unwrap();
+
         let now = SystemTime::now();
         write(now);
         let mut files = read();
+
         for invalid in [now - LEAF_VALIDITY * 2, now + LEAF_VALIDITY] {
             write(invalid);
             assert!(!files.0[0].read_again());
             // A member starts nevertheless.
             read();
         }
+
         write(now);
         assert!(files.0[0].read_again());
     }

@@ -175,17 +175,17 @@ impl ConnectionTask {
 
     fn poll_requests(&mut self, mut woken: u64) {
         while woken != 0 {
-            let place = woken.trailing_zeros();
+            let slot = woken.trailing_zeros();
             woken &= woken - 1;
 
             // A waker can fire after its request has finished.
-            let RequestPlace { waker, request } = &mut self.requests[place as usize];
+            let RequestPlace { waker, request } = &mut self.requests[slot as usize];
             let Some(future) = request else { continue };
             let poll = || future.as_mut().poll(&mut Context::from_waker(waker));
             // A panic affects only its own request, as it would in a separate task.
             if !matches!(catch_unwind(AssertUnwindSafe(poll)), Ok(Poll::Pending)) {
                 *request = None;
-                self.busy &= !(1 << place);
+                self.busy &= !(1 << slot);
             }
         }
     }
@@ -193,8 +193,8 @@ impl ConnectionTask {
     /// Assigns slots to the newly started requests. They are polled in the next round.
     fn add_started(&mut self) {
         for request in self.started.0.own.lock().drain(..) {
-            let place = self.busy.trailing_ones();
-            if place >= MAX_OWN_REQUESTS {
+            let slot = self.busy.trailing_ones();
+            if slot >= MAX_OWN_REQUESTS {
                 #[expect(
                     clippy::disallowed_methods,
                     reason = "the task serves one request, and a failure ends its stream"
@@ -203,14 +203,14 @@ impl ConnectionTask {
                 continue;
             }
 
-            if place as usize == self.requests.len() {
+            if slot as usize == self.requests.len() {
                 self.requests
-                    .push(RequestPlace { waker: waker(1 << place, &self.woken), request: None });
+                    .push(RequestPlace { waker: waker(1 << slot, &self.woken), request: None });
             }
 
-            self.requests[place as usize].request = Some(request);
-            self.busy |= 1 << place;
-            self.woken.parts.fetch_or(1 << place, Ordering::AcqRel);
+            self.requests[slot as usize].request = Some(request);
+            self.busy |= 1 << slot;
+            self.woken.parts.fetch_or(1 << slot, Ordering::AcqRel);
         }
     }
 }
@@ -242,6 +242,7 @@ mod tests {
     async fn served_in_own_task(count: u32) -> usize {
         let started = RequestStarter::default();
         let mut served = ConnectionTask::new(started.clone());
+
         let connection = async move {
             let (done, mut ended) = mpsc::unbounded_channel();
             started.start_next_apart();
@@ -261,6 +262,7 @@ mod tests {
             }
             own
         };
+
         match served.run(pin!(connection), pin!(pending::<()>())).await {
             Either::Left(own) => own,
             Either::Right(()) => unreachable!("it never completes"),
@@ -295,8 +297,8 @@ mod tests {
             }
             ended.recv().await
         };
-        let ended = served.run(pin!(connection), pin!(pending::<()>())).await;
-        assert!(matches!(ended, Either::Left(Some(()))));
+        let result = served.run(pin!(connection), pin!(pending::<()>())).await;
+        assert!(matches!(result, Either::Left(Some(()))));
     }
 
     #[tokio::test]
@@ -312,13 +314,15 @@ mod tests {
                 task::yield_now().await;
             }
         };
+
         assert!(matches!(served.run(pin!(connection), pin!(watch)).await, Either::Left(())));
         assert_eq!(polled, 1);
+
         // After `watch` has completed, the connection continues.
         let mut connection = pin!(task::yield_now());
         let ended = served.run(connection.as_mut(), pin!(async {})).await;
         assert!(matches!(ended, Either::Right(())));
-        let ended = served.run(connection, pin!(pending::<()>())).await;
-        assert!(matches!(ended, Either::Left(())));
+        let result = served.run(connection, pin!(pending::<()>())).await;
+        assert!(matches!(result, Either::Left(())));
     }
 }

@@ -72,10 +72,12 @@ mod tests {
         const RST_STREAM: u8 = 3;
         const SETTINGS: u8 = 4;
         const GOAWAY: u8 = 7;
+
         let frame = |kind: u8, flags: u8, stream: u32, content: &[u8]| {
             let len = (content.len() as u32).to_be_bytes();
             [&len[1..], &[kind, flags], &stream.to_be_bytes(), content].concat()
         };
+
         // A complete request: GET, http, /.
         let request = |number: u32| frame(HEADERS, 5, 2 * number + 1, &[0x82, 0x86, 0x84]);
         let mut sent =
@@ -85,6 +87,7 @@ mod tests {
             sent.extend(frame(RST_STREAM, 0, 2 * number + 1, &8_u32.to_be_bytes()));
         }
         sent.extend(request(CANCELLED));
+
         // The server finds everything at once.
         let (mut client, server) = tokio::io::duplex(sent.len());
         client.write_all(&sent).await.unwrap();
@@ -95,6 +98,7 @@ mod tests {
             let http = http_builder(TokioExecutor::new());
             http.serve_connection(TokioIo::new(server), service_fn(respond)).await
         });
+
         loop {
             let mut head = [0; 9];
             client.read_exact(&mut head).await.expect("the connection stays open");
@@ -155,10 +159,12 @@ mod tests {
                 });
             axum::body::Body::from_stream(parts)
         });
+
         let mut http2 = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
         let handshake = http2.initial_stream_window_size(64 * 1024).handshake(TokioIo::new(stream));
         let (mut client, connection) = handshake.await.unwrap();
         tokio::spawn(connection);
+
         let request = Request::get("http://h/").body(Full::<Bytes>::default()).unwrap();
         let mut body = client.send_request(request).await.unwrap().into_body();
         for _ in 0..100 {
@@ -166,6 +172,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(5)).await;
         }
         assert_eq!(Arc::strong_count(&held), 2, "the client is slow, but it reads");
+
         tokio::time::sleep(limits::CLIENT_SILENCE_TIMEOUT).await;
         assert_eq!(Arc::strong_count(&held), 1);
     }

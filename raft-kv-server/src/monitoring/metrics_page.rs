@@ -363,6 +363,7 @@ mod tests {
             [14, 15, 22].map(|number| stat_field(stat, number)),
             [Some(70), Some(30), Some(500)]
         );
-        assert_eq!((stat_field("", 14), stat_field("1 (x) S 1", 14)), (None, None));
+        assert_eq!(stat_field("", 14), None);
+        assert_eq!(stat_field("1 (x) S 1", 14), None);
     }
 }

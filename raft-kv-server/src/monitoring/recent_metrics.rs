@@ -148,6 +148,7 @@ mod tests {
             syncs: buckets([7, 0, 0]),
         };
         let at = before.at + SAMPLE_INTERVAL;
+
         let now = Totals {
             at,
             revision: 25,
@@ -172,6 +173,7 @@ mod tests {
         let recent = RecentMetrics::default();
         (0..=MAX_SAMPLES as i64).for_each(|time| recent.add(Sample { time, ..Sample::default() }));
         let samples: Vec<Sample> = serde_json::from_str(&recent.to_json()).unwrap();
-        assert_eq!((samples.len(), samples[0].time), (MAX_SAMPLES, 1));
+        assert_eq!(samples.len(), MAX_SAMPLES);
+        assert_eq!(samples[0].time, 1);
     }
 }

@@ -55,9 +55,11 @@ mod tests {
                 result.get(work).await
             })
         };
+
         let interrupted = get();
         tokio::time::sleep(VALIDITY).await;
         interrupted.abort();
+
         for expect in [1, 2] {
             let callers: Vec<_> = (0..100).map(|_| get()).collect();
             for caller in callers {

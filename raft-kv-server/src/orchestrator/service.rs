@@ -165,8 +165,8 @@ pub fn stream<R, T: Message + 'static>(
         Some(match steps.next().await {
             Ok((step, held)) => {
                 let response = message(step);
-                let held = steps.budget.shrink(held, response.encoded_len());
-                ((Ok(response), held), Some(steps))
+                let permit = steps.budget.shrink(held, response.encoded_len());
+                ((Ok(response), permit), Some(steps))
             }
             Err(status) => ((Err(status), BudgetPermit::default()), None),
         })
@@ -189,8 +189,8 @@ impl Steps {
         loop {
             let read = async {
                 self.changes.ready().await?;
-                let held = self.budget.take(RESERVED_PAGE_BYTES).await;
-                Ok((self.changes.next().await?, held))
+                let permit = self.budget.take(RESERVED_PAGE_BYTES).await;
+                Ok((self.changes.next().await?, permit))
             };
             let step = tokio::select! {
                 step = read => step,

@@ -157,8 +157,8 @@ impl TaskService for EtcdApi {
 
         let missing = || Rejection::ObjectNotFound { what: format!("node {id}") };
         let read = || async {
-            let found = orchestrator.worker(id).await?.ok_or_else(missing)?;
-            Ok(GetNodeResponse { node: Some(messages::node(found)) })
+            let worker = orchestrator.worker(id).await?.ok_or_else(missing)?;
+            Ok(GetNodeResponse { node: Some(messages::node(worker)) })
         };
         self.fetched(&client, read).await.map_err(status)
     }

@@ -126,7 +126,7 @@ async fn serve(
     messages: MessageSender,
 ) {
     let retry = Err(SessionEnd::Why(SessionEndReason::Retry));
-    let ended = if service.etcd.has_leader() {
+    let result = if service.etcd.has_leader() {
         tokio::select! {
             ended = run_session(&service, node, address, requests, &messages) => ended,
             _ = service.etcd.own_client().lagging() => retry,
@@ -138,7 +138,7 @@ async fn serve(
         retry
     };
 
-    let why = match ended {
+    let why = match result {
         Ok(()) => return,
         Err(SessionEnd::Why(why)) => why,
         Err(SessionEnd::Failed(error)) => {
@@ -147,10 +147,10 @@ async fn serve(
         }
     };
 
-    let ended = ManagerMessage::Ended(SessionEnded { reason: why.into() });
+    let end_message = ManagerMessage::Ended(SessionEnded { reason: why.into() });
     // Do not wait for a worker that does not read.
-    let _ =
-        messages.try_send((Ok(SessionResponse { payload: Some(ended) }), BudgetPermit::default()));
+    let _ = messages
+        .try_send((Ok(SessionResponse { payload: Some(end_message) }), BudgetPermit::default()));
 }
 
 /// Logs why a session could not be opened or continued, because the worker is not told the error.
@@ -258,9 +258,9 @@ async fn send_updates(
     loop {
         let (update, held) = session.next_with(|| budget.take(WORKER_UPDATE_BYTES)).await?;
         let update = worker_messages::update(update);
-        let held = budget.shrink(held, update.encoded_len());
+        let permit = budget.shrink(held, update.encoded_len());
 
-        if !send_with(messages, ManagerMessage::Update(update), held).await {
+        if !send_with(messages, ManagerMessage::Update(update), permit).await {
             return Ok(());
         }
     }

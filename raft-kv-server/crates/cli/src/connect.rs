@@ -535,6 +535,7 @@ mod tests {
             data_dir: path("data_dir"),
             timeout: None,
         };
+
         let plan = plan_from(&args, |name| find(environment, name).map(OsString::from), None);
         match (plan, expect) {
             (Ok(got), Ok(expected)) => assert_eq!(got, expected),
@@ -574,6 +575,7 @@ mod tests {
             files(&["a:1", "b:2"], "ea", "b", "ec"),
         );
         check_plan(&[("endpoints", " , ")], &environment, Err("is empty"));
+
         let dir = ("RAFT_KV_CERT_DIR", "f");
         check_plan(
             &[],
@@ -591,6 +593,7 @@ mod tests {
             files(&["e:1"], "g/cacert.pem", "g/cert.pem", "k"),
         );
         check_plan(&[], &[&environment[..], &[dir]].concat(), files(&["e:1"], "ea", "eb", "ec"));
+
         check_plan(
             &[],
             &[],
@@ -598,6 +601,7 @@ mod tests {
         );
         check_plan(&[], &environment[..3], Err(": --key (or RAFT_KV_KEY) not given"));
         check_plan(&[], &[("RAFT_KV_ENDPOINTS", "")], Err("--endpoints"));
+
         let member = |endpoints: &[&str]| {
             let endpoints = endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
             Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member("d".into()) })
@@ -605,6 +609,7 @@ mod tests {
         check_plan(&[("data_dir", "d")], &environment, member(&[]));
         check_plan(&[("data_dir", "d"), ("endpoints", "a:1")], &environment, member(&["a:1"]));
         check_plan(&[("data_dir", "d"), ("cert", "b")], &[], Err("cannot be used with"));
+
         // The container's variable for the member's directory does not replace a client
         // certificate.
         let data_dir = ("RAFT_KV_DATA_DIR", "d");

@@ -16,7 +16,7 @@ use raft_kv::serving::Advice;
 use raft_kv::serving::{ClientPolicy, bind_error, bind_tcp};
 use raft_kv::{ClusterId, Config, Memory, Node, NodeId, Tuning};
 use raft_kv_migration::{
-    ConversionScope, convert_etcd_directory, holds_etcd, members_of_converted,
+    ConversionScope, convert_etcd_directory, converted_member_addresses, holds_etcd,
 };
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
@@ -196,7 +196,7 @@ async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Re
         settings.no_create = true;
     }
 
-    if let Some(members) = members_of_converted(&settings.data_dir)? {
+    if let Some(members) = converted_member_addresses(&settings.data_dir)? {
         settings.join = members;
     }
     Ok(())
@@ -520,7 +520,7 @@ async fn wait_for_end(
     signals: &mut Signals,
     on_ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Option<String>, Failure> {
-    let mut ended = pin!(async {
+    let mut result = pin!(async {
         tokio::select! {
             error = node.stopped() => Some(error.to_string()),
             () = signals.next() => None,
@@ -531,10 +531,10 @@ async fn wait_for_end(
     tokio::select! {
         // A member that has stopped during its start is not ready.
         biased;
-        why = &mut ended => Ok(why),
+        why = &mut result => Ok(why),
         () = wait_for_data(node) => {
             on_ready(node)?;
-            Ok(ended.await)
+            Ok(result.await)
         }
     }
 }

@@ -29,15 +29,15 @@ pub async fn follow(node: &Node) -> ! {
         std::future::pending::<()>().await;
     }
 
-    let mut shown = String::new();
+    let mut text = String::new();
     loop {
         let status = match node.local().info().await {
             Ok((_, info)) => describe(&info),
             Err(error) => format!("not serving: {error}"),
         };
-        if status != shown {
+        if status != text {
             show(&status);
-            shown = status;
+            text = status;
         }
         tokio::time::sleep(UPDATE_INTERVAL).await;
     }

@@ -234,7 +234,8 @@ pub fn read_wal(mut file: impl BufRead, end: &mut WalEnd) -> Result<(), FormatEr
             METADATA => {
                 let Metadata { member, cluster } =
                     Message::decode(record.data).map_err(|_| invalid())?;
-                (end.member, end.cluster) = (member, cluster);
+                end.member = member;
+                end.cluster = cluster;
             }
             ENTRY => end.append(Message::decode(record.data).map_err(|_| invalid())?),
             _ => {}

@@ -52,9 +52,9 @@ impl EtcdEndpoint {
     /// Returns [`Rejection::Invalid`] if the scheme, the host or the port is invalid.
     pub fn parse(given: &str) -> Result<Self, Rejection> {
         let invalid = |why: &str| {
-            let shown = without_password(given);
+            let redacted = without_password(given);
             let why = format!("{why}; expected http://HOST:PORT or https://HOST:PORT");
-            Rejection::invalid(format!("endpoint {shown:?}"), why)
+            Rejection::invalid(format!("endpoint {redacted:?}"), why)
         };
 
         let (tls, rest) = match given.split_once("://") {
@@ -109,9 +109,10 @@ impl std::fmt::Display for EtcdEndpoint {
 
 /// Connects to the first address of a host that responds.
 pub(crate) async fn connect_tcp(host: impl ToSocketAddrs) -> io::Result<TcpStream> {
-    let found: Vec<SocketAddr> = lookup_host(host).await?.collect();
+    let resolved: Vec<SocketAddr> = lookup_host(host).await?.collect();
     let connected =
-        connect_first(found.len(), NEXT_ENDPOINT_DELAY, |at| TcpStream::connect(found[at])).await;
+        connect_first(resolved.len(), NEXT_ENDPOINT_DELAY, |at| TcpStream::connect(resolved[at]))
+            .await;
     let stream = connected.map_err(|mut errors| {
         errors.pop().unwrap_or_else(|| io::Error::other("the name of the host has no address"))
     })?;
@@ -177,13 +178,13 @@ pub fn tls_config(
 /// others only briefly.
 pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Channel {
     let endpoints: Arc<[EtcdEndpoint]> = endpoints.into();
-    let shown = endpoints[0].to_string();
+    let text = endpoints[0].to_string();
 
     // The connector performs the TLS handshake, so the rest of the stack treats the connection as
     // plain HTTP.
-    let endpoint = Endpoint::from_shared(shown.replacen("https://", "http://", 1))
+    let endpoint = Endpoint::from_shared(text.replacen("https://", "http://", 1))
         .expect("an endpoint is a valid URI");
-    let endpoint = endpoint.origin(shown.parse().expect("an endpoint is a valid URI"));
+    let endpoint = endpoint.origin(text.parse().expect("an endpoint is a valid URI"));
     let endpoint = endpoint
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(10))

@@ -36,8 +36,8 @@ macro_rules! hide_secrets {
     ($($message:ident: $shown:ident),*) => {$(
         impl std::fmt::Debug for $message {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                let mut shown = f.debug_struct(stringify!($message));
-                shown.field(stringify!($shown), &self.$shown).finish_non_exhaustive()
+                let mut debug_struct = f.debug_struct(stringify!($message));
+                debug_struct.field(stringify!($shown), &self.$shown).finish_non_exhaustive()
             }
         }
     )*};
@@ -129,7 +129,7 @@ mod tests {
     fn debug_output_contains_no_password() {
         let (name, password) = (String::from("alice"), String::from("secret"));
         let login = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        let answer = AuthenticateResponse { token: password.clone(), ..Default::default() };
+        let response = AuthenticateResponse { token: password.clone(), ..Default::default() };
         let add = AuthUserAddRequest {
             name: name.clone(),
             password: password.clone(),
@@ -141,7 +141,7 @@ mod tests {
             password: password.clone(),
             hashed_password: password,
         };
-        let shown = format!("{login:?} {answer:?} {add:?} {change:?}");
-        assert!(shown.contains("alice") && !shown.contains("secret"), "{shown}");
+        let text = format!("{login:?} {response:?} {add:?} {change:?}");
+        assert!(text.contains("alice") && !text.contains("secret"), "{text}");
     }
 }

@@ -162,8 +162,8 @@ pub fn state(state: TaskState) -> i32 {
 /// # Errors
 /// [`Rejection::Invalid`] for an unknown number.
 pub fn to_state(number: i32) -> Read<TaskState> {
-    let known = TaskState::of_number(number.cast_unsigned());
-    known.ok_or_else(|| Rejection::invalid("task's state", format!("unknown state {number}")))
+    let state = TaskState::of_number(number.cast_unsigned());
+    state.ok_or_else(|| Rejection::invalid("task's state", format!("unknown state {number}")))
 }
 
 /// Reads a status.

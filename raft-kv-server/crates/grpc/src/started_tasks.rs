@@ -285,7 +285,8 @@ mod tests {
         let tasks = BTreeMap::from([("t".to_owned(), task)]);
         let mut changes = Changes { tasks: vec!["t".into()], ..Changes::default() };
         started.decide(&mut changes, &tasks);
-        assert_eq!((changes.stop.len(), changes.start.len()), (1, 0));
+        assert_eq!(changes.stop.len(), 1);
+        assert_eq!(changes.start.len(), 0);
         assert!(!started.has_released());
 
         assert_eq!(started.report("t".into(), Shutdown.into()), None, "it is for the old task");

@@ -314,6 +314,7 @@ mod tests {
         let (reader, writer) = tokio::io::split(far);
         let (recorder, ready) = (WriteRecorder::new(writer), Arc::new(Barrier::new(TOGETHER)));
         let sizes = recorder.sizes.clone();
+
         let service = service_fn(move |_: Request<Incoming>| {
             let ready = ready.clone();
             async move {
@@ -321,13 +322,16 @@ mod tests {
                 Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(vec![7; bytes]))))
             }
         });
+
         let stream = TokioIo::new(over(tokio::io::join(reader, recorder)));
         let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         tokio::spawn(async move { server.serve_connection(stream, service).await });
+
         let client =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(near));
         let (client, connection) = client.await.unwrap();
         tokio::spawn(connection);
+
         let responses = (0..TOGETHER).map(|_| {
             let mut client = client.clone();
             async move {

@@ -66,21 +66,22 @@ impl ConversionCheck {
             log_end(member, true).map_err(|why| format!("etcd's log can't be read: {why}"))?;
         self.warnings.extend(v2_warning(member, &end));
 
-        let known = members_of(snapshot, &end).map_err(|error| error.to_string())?;
-        let own = known.iter().find(|member| member.id == end.member);
+        let etcd_members = members_of(snapshot, &end).map_err(|error| error.to_string())?;
+        let own = etcd_members.iter().find(|member| member.id == end.member);
         let Some(known_as) = own.and_then(EtcdMember::addr) else {
             return Err("the snapshot does not list this member; save one of its cluster".into());
         };
-        if known.len() == 1 {
+        if etcd_members.len() == 1 {
             return Ok(());
         }
 
-        let others = known.iter().filter_map(EtcdMember::addr).filter(|other| *other != known_as);
+        let others =
+            etcd_members.iter().filter_map(EtcdMember::addr).filter(|other| *other != known_as);
         self.warnings.push(format!(
             "all members must take part, and reach each other with UDP. Run this check also at {}",
             Vec::from_iter(others).join(", ")
         ));
-        if known.iter().any(|member| member.is_learner) {
+        if etcd_members.iter().any(|member| member.is_learner) {
             self.warnings.push("any learner becomes a voter".into());
         }
 

@@ -58,7 +58,7 @@ pub enum ConversionScope {
 ///
 /// Afterwards, the directory either [holds a member](raft_kv::config::holds_member) or is ready to
 /// join the converted cluster. In both cases, start it with the member list from
-/// [`members_of_converted`](crate::members_of_converted). If the future is dropped,
+/// [`converted_member_addresses`](crate::converted_member_addresses). If the future is dropped,
 /// another call resumes the conversion.
 ///
 /// # Errors
@@ -69,7 +69,7 @@ pub async fn convert_etcd_directory(
     scope: ConversionScope,
 ) -> Result<(), RestoreError> {
     let data_dir = EtcdDataDir::lock(&config.data_dir)?;
-    if data_dir.is_decided() {
+    if data_dir.is_committed() {
         data_dir.complete()?;
         if holds_member(&config.data_dir) {
             return Ok(());
@@ -128,7 +128,7 @@ struct Round<'a> {
 impl Conversion {
     /// Verifies and describes this member's directory. This function blocks.
     fn read(&self, scope: ConversionScope) -> Result<(EtcdSnapshot, EtcdDirectory), RestoreError> {
-        let original = self.data_dir.original();
+        let original = self.data_dir.etcd_data_path();
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
         let end = log_end(&original, false).map_err(|why| {
             self.refusal(&format!(
@@ -140,8 +140,8 @@ impl Conversion {
             tracing::warn!("{warning}. They stay in `{KEPT_ETCD_DIR}`");
         }
 
-        let known = members_of(&original.join(DATABASE), &end)?;
-        let own = known.iter().find(|member| member.id == end.member);
+        let etcd_members = members_of(&original.join(DATABASE), &end)?;
+        let own = etcd_members.iter().find(|member| member.id == end.member);
         let Some((known_as, is_learner)) = own.and_then(|own| Some((own.addr()?, own.is_learner)))
         else {
             return Err(self.refusal(
@@ -151,7 +151,7 @@ impl Conversion {
         };
 
         let is_alone = scope == ConversionScope::ThisMemberOnly;
-        let is_shared = known.len() > 1 && !is_alone;
+        let is_shared = etcd_members.len() > 1 && !is_alone;
         let mut members = BTreeSet::from([self.addr.clone()]);
         if !is_shared {
             members.extend(listed_members(&self.config).iter().filter(|_| !is_alone).cloned());
@@ -161,13 +161,13 @@ impl Conversion {
                 self.addr
             )));
         } else {
-            members.extend(known.iter().filter_map(EtcdMember::addr));
+            members.extend(etcd_members.iter().filter_map(EtcdMember::addr));
         }
 
         let own = database.describe(&end, members.into_iter().collect(), is_shared)?;
         Ok((
             database,
-            EtcdDirectory { is_learner, is_put_aside: self.data_dir.is_decided(), ..own },
+            EtcdDirectory { is_learner, is_put_aside: self.data_dir.is_committed(), ..own },
         ))
     }
 
@@ -186,7 +186,7 @@ impl Conversion {
         loop {
             let Round { directories, running, missing } = self.ask_all(peers, &members, &own).await;
             if let Some(addr) = running {
-                if self.data_dir.is_decided() {
+                if self.data_dir.is_committed() {
                     return Ok(());
                 }
                 // That member may have lost its disk and bootstrapped an empty cluster.
@@ -218,8 +218,8 @@ impl Conversion {
 
                 let is_converted =
                     all.iter().all(|(addr, directory)| *addr != chosen || directory.is_converted);
-                if is_converted && !self.data_dir.is_decided() {
-                    self.data_dir.decide(&members)?;
+                if is_converted && !self.data_dir.is_committed() {
+                    self.data_dir.commit(&members)?;
                     own.is_put_aside = true;
                     peers.describe(own.to_bytes());
                 }
@@ -228,7 +228,7 @@ impl Conversion {
                 continue;
             }
 
-            if self.data_dir.is_decided() {
+            if self.data_dir.is_committed() {
                 return Err(self.refusal(
                     "it was put aside for a cluster of raft-kv, which may have had newer data",
                 ));
@@ -242,7 +242,7 @@ impl Conversion {
                 continue;
             }
             if all.iter().all(|(addr, directory)| *addr == chosen || directory.is_put_aside) {
-                return self.data_dir.decide(&members);
+                return self.data_dir.commit(&members);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -317,7 +317,7 @@ impl Conversion {
     /// Returns the error for a directory that cannot be converted in place, with the steps for
     /// using a snapshot instead.
     fn refusal(&self, why: &str) -> RestoreError {
-        let state = if self.data_dir.is_decided() {
+        let state = if self.data_dir.is_committed() {
             format!(
                 "To use it again, delete the file `{ETCD_DIR}`, and give `{KEPT_ETCD_DIR}` that \
                  name."

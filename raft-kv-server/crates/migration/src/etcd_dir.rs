@@ -1,10 +1,10 @@
 //! The steps by which a conversion takes over etcd's data directory. etcd's files are kept, and
 //! are never modified.
 //!
-//! The new member is first built in a staging directory. Renaming `member/` to `member.etcd/` then
-//! decides the conversion. Before this rename, etcd can still start and accept writes, so an
-//! interrupted conversion discards the staged member and starts over. After the rename, the staged
-//! member is installed, and an interrupted conversion resumes. A member that will join the
+//! The new member is first built in a staging directory. Renaming `member/` to `member.etcd/` is
+//! the commit point of the conversion. Before this rename, etcd can still start and accept writes,
+//! so an interrupted conversion discards the staged member and starts over. After the rename, the
+//! staged member is installed, and an interrupted conversion resumes. A member that will join the
 //! converted cluster stages nothing.
 
 use std::fs::{self, File};
@@ -14,7 +14,8 @@ use raft_kv::backups::RestoreError;
 use raft_kv::config::holds_member;
 use raft_kv::repair::StorageFailure;
 use raft_kv::serving::migration::{
-    ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, Staging, StagingPurpose, keep_etcd_out, name_in_the_way,
+    ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, Staging, StagingPurpose, name_in_the_way,
+    write_etcd_guard_file,
 };
 use raft_kv::serving::write_private;
 
@@ -29,13 +30,13 @@ pub fn holds_etcd(data_dir: &Path) -> bool {
     has(ETCD_DIR) || (has(KEPT_ETCD_DIR) && !holds_member(data_dir))
 }
 
-/// Returns the addresses of etcd's members, if the cluster had several members and their conversion
-/// is not complete. These addresses replace the list in the member's settings, which may be
-/// outdated because etcd reads it only at its first start.
+/// Returns the member addresses that an unfinished conversion recorded, or `None` if there are
+/// fewer than two. They override the configured list, which may be stale because etcd reads it only
+/// at its first start.
 ///
 /// # Errors
 /// Fails if the file that lists them cannot be read.
-pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, StorageFailure> {
+pub fn converted_member_addresses(data_dir: &Path) -> Result<Option<Vec<String>>, StorageFailure> {
     let file = data_dir.join(MEMBERS_FILE);
     if !file.exists() {
         return Ok(None);
@@ -51,6 +52,7 @@ pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, Stor
 pub(crate) struct EtcdDataDir {
     path: PathBuf,
     directory: File,
+    /// Holds a shared lock on etcd's database, which keeps etcd from starting.
     _database: File,
 }
 
@@ -62,8 +64,8 @@ impl EtcdDataDir {
             return rejected("it can't be locked; stop the other process that converts it");
         }
 
-        let is_decided = !path.join(ETCD_DIR).is_dir();
-        if !is_decided && (holds_member(path) || path.join(KEPT_ETCD_DIR).exists()) {
+        let is_committed = !path.join(ETCD_DIR).is_dir();
+        if !is_committed && (holds_member(path) || path.join(KEPT_ETCD_DIR).exists()) {
             return rejected(&format!(
                 "it contains the data of etcd in `{ETCD_DIR}` as well as raft-kv's data, and \
                  either may be newer. To keep raft-kv's data, move `{ETCD_DIR}` away. To convert \
@@ -71,7 +73,8 @@ impl EtcdDataDir {
             ));
         }
 
-        let database = path.join(if is_decided { KEPT_ETCD_DIR } else { ETCD_DIR }).join(DATABASE);
+        let database =
+            path.join(if is_committed { KEPT_ETCD_DIR } else { ETCD_DIR }).join(DATABASE);
         let database = match File::open(&database) {
             Ok(file) if file.try_lock_shared().is_ok() => file,
             Ok(_) => return rejected("etcd is using it; stop etcd with SIGTERM first"),
@@ -80,19 +83,19 @@ impl EtcdDataDir {
             }
         };
 
-        if !is_decided && let Some(outdated) = Staging::find(path, StagingPurpose::Convert) {
+        if !is_committed && let Some(outdated) = Staging::find(path, StagingPurpose::Convert) {
             outdated.discard()?;
         }
         Ok(Self { path: path.into(), directory, _database: database })
     }
 
-    pub(crate) fn is_decided(&self) -> bool {
+    pub(crate) fn is_committed(&self) -> bool {
         !self.path.join(ETCD_DIR).is_dir()
     }
 
-    /// Where the data of etcd is now.
-    pub(crate) fn original(&self) -> PathBuf {
-        self.path.join(if self.is_decided() { KEPT_ETCD_DIR } else { ETCD_DIR })
+    /// Returns the current location of etcd's data.
+    pub(crate) fn etcd_data_path(&self) -> PathBuf {
+        self.path.join(if self.is_committed() { KEPT_ETCD_DIR } else { ETCD_DIR })
     }
 
     /// Creates the staging directory. Fails if the new member's files would overwrite other data.
@@ -112,20 +115,21 @@ impl EtcdDataDir {
 
     /// Commits the conversion: moves etcd's data aside, and moves the new member into place if one
     /// was built.
-    pub(crate) fn decide(&self, members: &[String]) -> Result<(), RestoreError> {
+    pub(crate) fn commit(&self, members: &[String]) -> Result<(), RestoreError> {
         write_private(&self.path.join(MEMBERS_FILE), members.join("\n").as_bytes())?;
         self.complete()
     }
 
-    /// Performs the remaining steps of [`decide`](Self::decide). It is idempotent.
+    /// Performs the remaining steps of [`commit`](Self::commit). It is idempotent.
     pub(crate) fn complete(&self) -> Result<(), RestoreError> {
         let sync = || self.directory.sync_all().map_err(failed(&self.path, "syncing it"));
-        let (original, kept) = (self.original(), self.path.join(KEPT_ETCD_DIR));
+        let (original, kept) = (self.etcd_data_path(), self.path.join(KEPT_ETCD_DIR));
 
         sync()?;
+        // When a conversion is resumed, both paths are equal and the rename does nothing.
         fs::rename(&original, &kept)
             .map_err(failed(&original, &format!("renaming it to {}", kept.display())))?;
-        keep_etcd_out(&self.path)?;
+        write_etcd_guard_file(&self.path)?;
         sync()?;
 
         if let Some(staging) = self.staged_member() {
@@ -138,7 +142,7 @@ impl EtcdDataDir {
 
 impl Drop for EtcdDataDir {
     fn drop(&mut self) {
-        if !self.is_decided()
+        if !self.is_committed()
             && let Some(staging) = self.staged_member()
         {
             // An error can be ignored, because the next attempt removes the directory too.

@@ -28,7 +28,7 @@ mod snapshot;
 
 pub use check::{ConversionCheck, check_etcd_conversion};
 pub use convert::{ConversionScope, convert_etcd_directory};
-pub use etcd_dir::{holds_etcd, members_of_converted};
+pub use etcd_dir::{converted_member_addresses, holds_etcd};
 pub use export::{SNAPSHOT_BLOCK_BYTES, SnapshotBlock, export_backup, stream_snapshot};
 pub use raft_kv::serving::migration::ExportSummary;
 pub use restore::{ClusterFromEtcd, restore_etcd_snapshot};

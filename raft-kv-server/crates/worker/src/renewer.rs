@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_grpc::raftkv::certificate_service_client::CertificateServiceClient;
 use raft_kv_grpc::raftkv::{RenewCertificateRequest, WatchTrustRequest, WatchTrustResponse};
 use raft_kv_grpc::worker_client::Link;
-use raft_kv_pki::certificate_response::successor_of;
+use raft_kv_pki::certificate_response::ensure_same_node;
 use raft_kv_pki::endpoints::with_resolved;
 use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
@@ -374,7 +374,7 @@ impl Renewer {
     /// Stores and uses a certificate that was issued for `key`.
     async fn replace(&mut self, new: Credentials, key: NodeKey) -> Result<(), Error> {
         let old = self.credentials();
-        let new = successor_of(&old, new)?;
+        let new = ensure_same_node(&old, new)?;
         new.check_date(SystemTime::now(), "check the clocks of this worker and its manager")?;
 
         let stored = store(&self.dir, &old, new, key).await?;
@@ -386,7 +386,7 @@ impl Renewer {
     fn load_replaced_files(&mut self) -> Result<bool, Error> {
         let old = self.credentials();
         let stored = read_credentials_in(&self.dir).ok().filter(|new| new.chain != old.chain);
-        match stored.and_then(|new| successor_of(&old, new).ok()) {
+        match stored.and_then(|new| ensure_same_node(&old, new).ok()) {
             Some(new) => self.switch_to(new).map(|()| true),
             None => Ok(false),
         }

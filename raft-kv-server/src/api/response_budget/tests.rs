@@ -14,10 +14,10 @@ async fn permit_is_held_until_the_last_clone_is_dropped() {
     assert!(!budget.take(4 * KIB).await.is_some(), "small responses are not counted");
     let held = budget.take(100 * KIB + 1).await;
     assert_eq!(budget.free(), MIB - 100 * KIB - 1);
-    let held = budget.shrink(held, 10 * KIB);
+    let permit = budget.shrink(held, 10 * KIB);
     assert_eq!(budget.free(), MIB - 10 * KIB);
-    let clone = held.clone();
-    drop(held);
+    let clone = permit.clone();
+    drop(permit);
     assert_eq!(budget.free(), MIB - 10 * KIB);
     drop(clone);
     assert_eq!(budget.free(), MIB);
@@ -54,9 +54,11 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(vec![0; 600 * KIB])
     };
+
     let (_, first) = budget.fetch(Vec::len, send_request).await.unwrap();
     let late = budget.take_soon(MIB, Duration::from_secs(1)).await;
     assert_eq!(late.unwrap_err(), Error::NotDone(NotDone::Busy));
+
     let waits = budget.fetch(Vec::len, send_request);
     let (second, ()) = tokio::join!(waits, async {
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -68,6 +70,7 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         3,
         "the last response was requested again once there was budget"
     );
+
     // A response can grow during the wait.
     let size = std::sync::atomic::AtomicUsize::new(600 * KIB);
     let all = budget.take(MIB).await;
@@ -78,7 +81,8 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         tokio::task::yield_now().await;
         drop(all);
     });
-    assert_eq!((budget.free(), grown.unwrap().0.len()), (MIB - 700 * KIB, 700 * KIB));
+    assert_eq!(budget.free(), MIB - 700 * KIB);
+    assert_eq!(grown.unwrap().0.len(), 700 * KIB);
 }
 
 #[tokio::test]
@@ -88,7 +92,8 @@ async fn body_keeps_its_budget_until_the_next_poll() {
         bytes(vec![7; 100 * KIB].into(), Some(budget.tracker(budget.take(100 * KIB).await)));
     assert_eq!(http_body::Body::size_hint(&whole).exact(), Some(100 * KIB as u64));
     let first = whole.frame().await.unwrap().unwrap().into_data().unwrap();
-    assert_eq!((first.len(), budget.free()), (SLICE, MIB - 100 * KIB));
+    assert_eq!(first.len(), SLICE);
+    assert_eq!(budget.free(), MIB - 100 * KIB);
     assert!(!http_body::Body::is_end_stream(&whole));
     whole.frame().await.unwrap().unwrap();
     drop(whole);
@@ -161,7 +166,8 @@ async fn connection_with_an_unread_frame_is_aborted_if_others_wait() {
     let frames = limited.map(|document| Ok::<_, Infallible>(Frame::data(document)));
     let mut sent = body(StreamBody::new(frames), Some(tracker));
     let frame = sent.frame().await.unwrap().unwrap().into_data().unwrap();
-    assert_eq!((frame.len(), budget.free()), (900 * KIB, MIB - 900 * KIB));
+    assert_eq!(frame.len(), 900 * KIB);
+    assert_eq!(budget.free(), MIB - 900 * KIB);
     let limit = Duration::from_secs(20);
     tokio::time::timeout(limit, budget.take(MIB)).await.expect("it gets budget");
     tokio::time::timeout(limit, connection.aborted()).await.expect("the connection is closed");

@@ -17,9 +17,11 @@ async fn member_list_is_linearizable_or_local() {
     for linearizable in [true, false] {
         let listed = cluster.member_list(list(linearizable)).await.unwrap().into_inner();
         let header = listed.header.unwrap();
-        assert_eq!((header.revision, header.cluster_id), (0, one.node.cluster().0));
+        assert_eq!(header.revision, 0);
+        assert_eq!(header.cluster_id, one.node.cluster().0);
         let [member] = &listed.members[..] else { panic!("one member") };
-        assert_eq!((member.id, member.name.as_str()), (one.node.id().0, "one"));
+        assert_eq!(member.id, one.node.id().0);
+        assert_eq!(member.name.as_str(), "one");
         assert_eq!(member.peer_ur_ls, [format!("https://{}", one.node.addr())]);
         assert!(!member.is_learner);
     }
@@ -52,9 +54,11 @@ async fn errors_equal_those_of_etcd() {
     };
     for (url, is_learner) in [("https://127.0.0.1:1", true), ("https://127.0.0.1:2", false)] {
         let added = add(url, is_learner).await.unwrap().into_inner().member.unwrap();
-        assert_eq!((&*added.name, &*added.peer_ur_ls[0], added.is_learner), ("", url, is_learner));
-        let taken = etcd_error(Code::FailedPrecondition, "Peer URLs already exists");
-        assert_eq!(rejection(add(url, is_learner).await), taken);
+        assert_eq!(&*added.name, "");
+        assert_eq!(&*added.peer_ur_ls[0], url);
+        assert_eq!(added.is_learner, is_learner);
+        let already_exists = etcd_error(Code::FailedPrecondition, "Peer URLs already exists");
+        assert_eq!(rejection(add(url, is_learner).await), already_exists);
     }
     let too_many = etcd_error(Code::FailedPrecondition, "too many learner members in cluster");
     assert_eq!(rejection(add("https://127.0.0.1:3", true).await), too_many);
@@ -95,9 +99,11 @@ async fn permissions_are_checked_before_the_member_id() {
     let bob = one.enable_auth().await;
     let cluster = &one.etcd;
     let denied = etcd_error(Code::PermissionDenied, "permission denied");
+
     let peer_ur_ls = Vec::new();
     let add = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };
     assert_eq!(rejection(cluster.member_add(by(&bob, add)).await), denied);
+
     for id in [one.node.id().0, 9] {
         let update = MemberUpdateRequest { id, peer_ur_ls: peer_ur_ls.clone() };
         assert_eq!(rejection(cluster.member_update(by(&bob, update)).await), denied);

@@ -74,6 +74,7 @@ fn put_checks_have_the_order_of_etcd() {
             "{request:?}"
         );
     };
+
     let bad = pb::PutRequest {
         key: Bytes::new(),
         value: key("v"),
@@ -103,6 +104,7 @@ fn transaction_checks_have_the_order_of_etcd() {
     };
     let nameless = pb::Compare::default();
     let many = |n: usize| (0..n).map(|_| get("k")).collect::<Vec<_>>();
+
     check(pb::TxnRequest::default(), Ok(()));
     check(if_then(vec![], many(128)), Ok(()));
     check(if_then(vec![nameless.clone()], many(129)), Err(text::TOO_MANY_OPS));
@@ -112,12 +114,14 @@ fn transaction_checks_have_the_order_of_etcd() {
     check(if_then(vec![], vec![no_sort(), no_key()]), Err(text::INVALID_SORT));
     let both = pb::TxnRequest { compare: vec![], success: vec![no_key()], failure: vec![empty()] };
     check(both, Err(text::EMPTY_KEY));
+
     // The limit includes the operations of the outer transaction.
     let inner = |n: usize| nested(if_then(vec![], many(n)));
     check(if_then(vec![], vec![inner(127)]), Ok(()));
     check(if_then(vec![], vec![inner(128)]), Err(text::TOO_MANY_OPS));
     check(if_then(vec![], [many(100), vec![inner(28)]].concat()), Err(text::TOO_MANY_OPS));
     check(if_then(vec![], [many(100), vec![inner(27)]].concat()), Ok(()));
+
     let deep = (0..200)
         .fold(if_then(vec![], vec![set("k")]), |inner, _| if_then(vec![], vec![nested(inner)]));
     check(deep, Err(text::TOO_MANY_OPS));
@@ -132,15 +136,17 @@ fn compares_with_missing_or_unknown_fields() {
                  expect: CompareTarget| {
         let given =
             pb::Compare { result, target, key: key("k"), target_union: given, range_end: key("") };
-        let got = compare(given).unwrap();
-        assert_eq!((got.op, got.target), (op, expect), "relation {result}, target {target}");
+        let actual = compare(given).unwrap();
+        assert_eq!((actual.op, actual.target), (op, expect), "relation {result}, target {target}");
     };
     use CompareOp::*;
+
     check(0, 0, None, Equal, CompareTarget::Version(0));
     check(1, 1, Some(TargetUnion::Version(5)), Greater, CompareTarget::Create(0));
     check(2, 2, Some(TargetUnion::ModRevision(5)), Less, CompareTarget::Mod(5));
     check(3, 3, None, NotEqual, CompareTarget::Value(Bytes::new()));
     check(0, 4, Some(TargetUnion::Lease(5)), Equal, CompareTarget::Lease(5));
+
     // Expected results: always true, true if the key exists, always true, never true.
     check(7, 0, None, Greater, CompareTarget::Version(-1));
     check(7, 3, None, Greater, CompareTarget::Version(0));
@@ -205,6 +211,7 @@ fn check_bytes(bytes: &[u8]) {
 fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
     let short = || prop::collection::vec(any::<u8>(), 0..3).prop_map(Bytes::from);
     let number = || prop_oneof![-2i64..6, any::<i64>()];
+
     let compare = (-1i32..6, -1i32..7, short(), short(), 0..6u8, number()).prop_map(
         |(result, target, key, range_end, kind, number)| {
             let target_union = match kind {
@@ -218,6 +225,7 @@ fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
             pb::Compare { result, target, key, target_union, range_end }
         },
     );
+
     let range = (short(), short(), number(), -1i32..4, -1i32..6).prop_map(
         |(key, range_end, limit, sort_order, sort_target)| {
             PbOp::RequestRange(pb::RangeRequest {
@@ -245,10 +253,12 @@ fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
     let delete = (short(), short()).prop_map(|(key, range_end)| {
         PbOp::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: true })
     });
+
     let op = prop::option::weighted(0.95, prop_oneof![range, put, delete])
         .prop_map(|request| pb::RequestOp { request })
         .boxed();
     let compares = prop::collection::vec(compare, 0..3).boxed();
+
     let flat = (
         compares.clone(),
         prop::collection::vec(op.clone(), 0..4),

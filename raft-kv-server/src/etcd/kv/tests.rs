@@ -151,8 +151,10 @@ async fn key_is_written_read_deleted_and_compacted() {
     let kv = KvService::new(one.etcd.clone());
     let first = kv.put(put("k", "1")).await.unwrap().into_inner();
     let header = first.header.unwrap();
-    assert_eq!((header.cluster_id, header.member_id), (one.node.cluster().0, one.node.id().0));
-    assert_eq!((header.revision, first.prev_kv), (2, None));
+    assert_eq!(header.cluster_id, one.node.cluster().0);
+    assert_eq!(header.member_id, one.node.id().0);
+    assert_eq!(header.revision, 2);
+    assert_eq!(first.prev_kv, None);
     assert!(header.raft_term > 0);
 
     let mut again = put("k", "2");
@@ -162,9 +164,12 @@ async fn key_is_written_read_deleted_and_compacted() {
 
     let old = pb::RangeRequest { revision: 2, ..get("k") };
     let read = kv.range(Request::new(old.clone())).await.unwrap().into_inner();
-    assert_eq!((read.header.unwrap().revision, read.count, read.more), (3, 1, false));
+    assert_eq!(read.header.unwrap().revision, 3);
+    assert_eq!(read.count, 1);
+    assert!(!read.more);
     let found = &read.kvs[0];
-    assert_eq!((found.value.as_ref(), found.version), (&b"1"[..], 1));
+    assert_eq!(found.value.as_ref(), &b"1"[..]);
+    assert_eq!(found.version, 1);
 
     let future = pb::RangeRequest { revision: 9, ..get("k") };
     let in_future = etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision");
@@ -185,33 +190,40 @@ async fn key_is_written_read_deleted_and_compacted() {
         })
     };
     let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
-    assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (1, 4));
+    assert_eq!(deleted.deleted, 1);
+    assert_eq!(deleted.header.unwrap().revision, 4);
     assert_eq!(deleted.prev_kvs[0].value, "2");
     let nothing = kv.delete_range(delete()).await.unwrap().into_inner();
-    assert_eq!((nothing.deleted, nothing.header.unwrap().revision), (0, 4), "nothing changed");
+    assert_eq!(nothing.deleted, 0, "nothing changed");
+    assert_eq!(nothing.header.unwrap().revision, 4, "nothing changed");
 }
 
 #[tokio::test]
 async fn errors_equal_those_of_etcd() {
     let one = TestCluster::start().await;
     let kv = KvService::new(one.etcd.clone());
+
     let no_key = etcd_error(Code::InvalidArgument, "key is not provided");
     assert_eq!(rejection(kv.put(put("", "1")).await), no_key);
     assert_eq!(rejection(kv.range(Request::new(get(""))).await), no_key);
+
     let mut leased = put("k", "1");
     leased.get_mut().lease = 77;
     assert_eq!(
         rejection(kv.put(leased).await),
         etcd_error(Code::NotFound, "requested lease not found")
     );
+
     let mut kept = put("k", "");
     kept.get_mut().ignore_value = true;
     assert_eq!(rejection(kv.put(kept).await), etcd_error(Code::InvalidArgument, "key not found"));
+
     let large = "x".repeat(2 << 20);
     assert_eq!(
         rejection(kv.put(put("k", &large)).await),
         etcd_error(Code::InvalidArgument, "request is too large")
     );
+
     let twice = pb::TxnRequest {
         success: vec![op(PbOp::RequestPut(put("k", "1").into_inner())); 2],
         ..Default::default()
@@ -220,6 +232,7 @@ async fn errors_equal_those_of_etcd() {
         rejection(kv.txn(Request::new(twice)).await),
         etcd_error(Code::InvalidArgument, "duplicate key given in txn request")
     );
+
     let header = kv.range(Request::new(get("k"))).await.unwrap().into_inner().header.unwrap();
     assert_eq!(header.revision, 1, "nothing of it changed the store");
 }
@@ -241,16 +254,22 @@ async fn transactions_of_kubernetes_succeed() {
             failure: vec![op(PbOp::RequestRange(get("k")))],
         })
     };
-    let made = kv.txn(txn(0)).await.unwrap().into_inner();
-    assert!(made.succeeded);
-    assert_eq!(made.header.unwrap().revision, 2);
+
+    let response = kv.txn(txn(0)).await.unwrap().into_inner();
+    assert!(response.succeeded);
+    assert_eq!(response.header.unwrap().revision, 2);
+
     let late = kv.txn(txn(0)).await.unwrap().into_inner();
     assert!(!late.succeeded);
     assert_eq!(late.header.unwrap().revision, 2);
+
     let again = kv.txn(txn(2)).await.unwrap().into_inner();
-    assert_eq!((again.succeeded, again.header.unwrap().revision), (true, 3));
+    assert!(again.succeeded);
+    assert_eq!(again.header.unwrap().revision, 3);
+
     let nothing = kv.txn(Request::new(pb::TxnRequest::default())).await.unwrap().into_inner();
-    assert_eq!((nothing.succeeded, nothing.header.unwrap().revision), (true, 3));
+    assert!(nothing.succeeded);
+    assert_eq!(nothing.header.unwrap().revision, 3);
 }
 
 /// The smallest member reads about 2 MiB without a reservation, but refuses no more than others.
@@ -273,7 +292,8 @@ async fn a_small_member_reserves_memory_before_a_large_read() {
     // With a filter they are not.
     let filtered = pb::RangeRequest { min_mod_revision: 1, ..page };
     let whole = kv.range(Request::new(filtered)).await.unwrap().into_inner();
-    assert_eq!((whole.kvs.len(), whole.more), (KEYS - 1, true));
+    assert_eq!(whole.kvs.len(), KEYS - 1);
+    assert!(whole.more);
     assert!(json == raft_kv_grpc::json::encode(&whole).unwrap());
 
     let success = vec![pb::RequestOp { request: Some(PbOp::RequestRange(prefix("k/"))) }];
@@ -293,6 +313,7 @@ async fn range_stream_equals_the_range() {
     for n in 0..100 {
         kv.put(put(&format!("k/{n:03}"), "v")).await.unwrap();
     }
+
     for (request, expect) in [
         (prefix("k/"), 100),
         (pb::RangeRequest { limit: 37, ..prefix("k/") }, 37),
@@ -303,24 +324,30 @@ async fn range_stream_equals_the_range() {
         (get("k/005"), 1),
         (get("none"), 0),
     ] {
-        let whole = kv.range(Request::new(request.clone())).await.unwrap().into_inner();
+        let response = kv.range(Request::new(request.clone())).await.unwrap().into_inner();
         let pieces = streamed(&kv, request.clone()).await;
         let (last, others) = pieces.split_last().unwrap();
         for piece in others {
-            assert_eq!((&piece.header, piece.count, piece.more), (&None, 0, false));
+            assert_eq!(&piece.header, &None);
+            assert_eq!(piece.count, 0);
+            assert!(!piece.more);
         }
-        assert_eq!((last.count, last.more), (whole.count, whole.more), "{request:?}");
+
+        assert_eq!(last.count, response.count, "{request:?}");
+        assert_eq!(last.more, response.more, "{request:?}");
         assert_eq!(
-            last.header, whole.header,
+            last.header, response.header,
             "the current revision, also for a read at an old one"
         );
         let kvs: Vec<_> = pieces.iter().flat_map(|piece| piece.kvs.clone()).collect();
         assert_eq!(kvs.len(), expect, "{request:?}");
-        assert_eq!(kvs, whole.kvs);
+        assert_eq!(kvs, response.kvs);
     }
+
     let sorted = pb::RangeRequest { sort_order: 2, ..prefix("k/") };
     let rejected = kv.range_stream(Request::new(sorted)).await.map(|_| ()).unwrap_err();
     assert_eq!(rejected.code(), Code::Unimplemented);
+
     let compacted = pb::RangeRequest { revision: 500, ..prefix("k/") };
     let rejected = kv.range_stream(Request::new(compacted)).await.map(|_| ()).unwrap_err();
     assert_eq!(rejected.code(), Code::OutOfRange, "before the stream begins");
@@ -344,7 +371,8 @@ async fn range_stream_reads_one_revision() {
     assert_eq!(kvs.len(), 40);
     assert!(kvs.iter().all(|kv| kv.value == "old"));
     let last = rest.last().unwrap();
-    assert_eq!((last.count, last.header.as_ref().unwrap().revision), (40, 41));
+    assert_eq!(last.count, 40);
+    assert_eq!(last.header.as_ref().unwrap().revision, 41);
 }
 
 /// Revoked permissions also apply to a range that is still being read.
@@ -362,10 +390,8 @@ async fn range_stream_ends_when_the_permission_is_revoked() {
     stream.next().await.unwrap().unwrap();
     one.auth(AuthChange::UserRevoke { name: "bob".into(), role: "b".into() }).await;
     let rejected = stream.next().await.unwrap().unwrap_err();
-    assert_eq!(
-        (rejected.code(), rejected.message()),
-        (Code::PermissionDenied, "etcdserver: permission denied")
-    );
+    assert_eq!(rejected.code(), Code::PermissionDenied);
+    assert_eq!(rejected.message(), "etcdserver: permission denied");
     assert!(stream.next().await.is_none());
 }
 
@@ -420,6 +446,7 @@ async fn unknown_compares_behave_as_in_etcd() {
     let one = TestCluster::start().await;
     let kv = KvService::new(one.etcd.clone());
     kv.put(put("k", "v")).await.unwrap();
+
     let check =
         async |key: &str, result: i32, target: i32, given: Option<TargetUnion>, expect: bool| {
             let key: Bytes = key.to_owned().into();
@@ -430,6 +457,7 @@ async fn unknown_compares_behave_as_in_etcd() {
             assert_eq!(response.succeeded, expect, "{compare:?}");
         };
     let value = |value: &'static str| Some(TargetUnion::Value(value.into()));
+
     check("k", 7, 0, Some(TargetUnion::Version(99)), true).await;
     check("none", 7, 3, value("v"), false).await;
     check("k", 7, 3, value("x"), true).await;

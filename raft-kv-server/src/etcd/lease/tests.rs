@@ -41,11 +41,9 @@ async fn lease_is_granted_queried_and_revoked_with_its_keys() {
     let one = TestCluster::start().await;
     let leases = &one.etcd;
     let granted = leases.lease_grant(grant(7, 60)).await.unwrap().into_inner();
-    assert_eq!(
-        (granted.id, granted.ttl, granted.header.unwrap().revision),
-        (7, 60, 1),
-        "no new revision"
-    );
+    assert_eq!(granted.id, 7, "no new revision");
+    assert_eq!(granted.ttl, 60, "no new revision");
+    assert_eq!(granted.header.unwrap().revision, 1, "no new revision");
     let chosen = leases.lease_grant(grant(0, 1)).await.unwrap().into_inner();
     assert!(chosen.id > 0);
     assert_eq!(chosen.ttl, 2, "raised to the shortest");
@@ -53,7 +51,8 @@ async fn lease_is_granted_queried_and_revoked_with_its_keys() {
         attach(&one, key, 7).await;
     }
     let left = leases.lease_time_to_live(time_left(7, true)).await.unwrap().into_inner();
-    assert_eq!((left.granted_ttl, left.keys), (60, vec!["a".into(), "b".into()]));
+    assert_eq!(left.granted_ttl, 60);
+    assert_eq!(left.keys, ["a", "b"]);
     assert!((58..=60).contains(&left.ttl), "{}", left.ttl);
     let all = leases.lease_leases(Request::new(LeaseLeasesRequest {})).await.unwrap().into_inner();
     assert_eq!(all.leases.len(), 2);
@@ -61,7 +60,10 @@ async fn lease_is_granted_queried_and_revoked_with_its_keys() {
     let revoked = leases.lease_revoke(revoke(7)).await.unwrap().into_inner();
     assert_eq!(revoked.header.unwrap().revision, 4, "both keys in one revision");
     let gone = leases.lease_time_to_live(time_left(7, true)).await.unwrap().into_inner();
-    assert_eq!((gone.id, gone.ttl, gone.granted_ttl, gone.keys), (7, -1, 0, vec![]), "no error");
+    assert_eq!(gone.id, 7, "no error");
+    assert_eq!(gone.ttl, -1, "no error");
+    assert_eq!(gone.granted_ttl, 0, "no error");
+    assert!(gone.keys.is_empty(), "no error");
 }
 
 #[tokio::test]
@@ -92,7 +94,8 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
     for (id, response) in (1..).zip(responses) {
         let response = response.unwrap();
         let ttl = if id % 2 == 0 { 60 + id } else { 0 };
-        assert_eq!((response.id, response.ttl), (id, ttl));
+        assert_eq!(response.id, id);
+        assert_eq!(response.ttl, ttl);
         assert_eq!(response.header.unwrap().revision, 1);
     }
 }
@@ -122,10 +125,10 @@ async fn renewal_never_reports_a_revision_after_the_revocation() {
             renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, requests).collect::<Vec<_>>(),
             leases.lease_revoke(revoke(id))
         );
-        let ended = revoked.unwrap().into_inner().header.unwrap().revision;
+        let revision = revoked.unwrap().into_inner().header.unwrap().revision;
         for response in responses {
             let response = response.unwrap();
-            assert!(response.ttl == 0 || response.header.unwrap().revision < ended);
+            assert!(response.ttl == 0 || response.header.unwrap().revision < revision);
         }
     }
 }
@@ -213,6 +216,7 @@ async fn renewals_end_with_the_token() {
     let (name, password) = ("carol".to_owned(), |text| Some(hash_password(text).unwrap().into()));
     one.auth(AuthChange::UserAdd { name: name.clone(), password: password("p") }).await;
     let (_, token) = one.etcd.own_client().authenticate(&name, "p").await.unwrap();
+
     let mut request = Request::new(());
     request.metadata_mut().insert("token", token.parse().unwrap());
     let (etcd, caller) = (one.etcd.clone(), CallerIdentity::of(&request));
@@ -222,13 +226,13 @@ async fn renewals_end_with_the_token() {
         DEFAULT_REQUEST_TIMEOUT,
         UnboundedReceiverStream::new(received),
     ));
+
     requests.send(Ok(LeaseKeepAliveRequest { id: 1 })).unwrap();
     responses.next().await.unwrap().unwrap();
+
     one.auth(AuthChange::UserPassword { name, password: password("q") }).await;
     requests.send(Ok(LeaseKeepAliveRequest { id: 1 })).unwrap();
-    let ended = responses.next().await.unwrap().unwrap_err();
-    assert_eq!(
-        (ended.code(), ended.message()),
-        (Code::Unauthenticated, "etcdserver: invalid auth token")
-    );
+    let error = responses.next().await.unwrap().unwrap_err();
+    assert_eq!(error.code(), Code::Unauthenticated);
+    assert_eq!(error.message(), "etcdserver: invalid auth token");
 }

@@ -26,12 +26,15 @@ async fn status_has_all_fields() {
     let one = TestCluster::start().await;
     let maintenance = &one.etcd;
     let status = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner();
-    assert_eq!((status.version.as_str(), status.leader), (ETCD_VERSION, one.node.id().0));
+    assert_eq!(status.version.as_str(), ETCD_VERSION);
+    assert_eq!(status.leader, one.node.id().0);
     assert!(status.raft_term > 0 && status.raft_applied_index > 0);
     assert!(status.raft_index >= status.raft_applied_index);
     assert!(!status.is_learner && status.errors.is_empty() && !status.storage_version.is_empty());
     assert_eq!(status.header.unwrap().revision, 1);
-    assert_eq!((status.db_size, status.db_size_in_use, status.db_size_quota), (1, 0, 8 << 30));
+    assert_eq!(status.db_size, 1);
+    assert_eq!(status.db_size_in_use, 0);
+    assert_eq!(status.db_size_quota, 8 << 30);
     let learner = one.seen_as(true, RaftRole::Learner);
     learner.status(Request::new(StatusRequest {})).await.unwrap();
 }
@@ -46,14 +49,17 @@ async fn alarms_work_as_with_etcdctl() {
         maintenance.alarm(by_member(&one.etcd, request)).await.unwrap().into_inner().alarms
     };
     let raised = AlarmMember { member_id: me, alarm: AlarmType::Nospace as i32 };
+
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, []);
     assert_eq!(alarm_request(Action::Activate, me, AlarmType::Nospace).await, [raised]);
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, [raised]);
+
     let rejected = status(one.etcd.own_client().put("k", "").await.unwrap_err());
     assert_eq!(rejected.message(), "etcdserver: mvcc: database space exceeded");
     let errors =
         maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{me} alarm:NOSPACE ")]);
+
     // `etcdctl alarm disarm` clears each of the listed alarms.
     assert_eq!(alarm_request(Action::Deactivate, me, AlarmType::Nospace).await, [raised]);
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, []);
@@ -69,6 +75,7 @@ async fn low_disk_alarm_is_nospace() {
     let seen = free.clone();
     let space = FreeSpace::Custom(Arc::new(move || seen.load(Ordering::Relaxed)));
     let one = TestCluster::start_with(Tuning::default().free_space(space)).await;
+
     let (maintenance, me) = (one.etcd.clone(), one.node.id());
     let alarm_request = async |action: Action, alarm: AlarmType| {
         let request = AlarmRequest { action: action as i32, member_id: 0, alarm: alarm as i32 };
@@ -82,19 +89,24 @@ async fn low_disk_alarm_is_nospace() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
+
     wait_for_alarms(&raised).await;
+
     let own = one.etcd.own_client();
     own.alarm(Asked::Activate(me, AlarmKind::NoSpace)).await.unwrap();
     assert_eq!(alarm_request(Action::Get, AlarmType::None).await, raised, "of both kinds");
     let errors =
         maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{} alarm:NOSPACE ", me.0)]);
+
     let rejected = status(own.put("k", "").await.unwrap_err());
     let expect = etcd_error(Code::ResourceExhausted, "mvcc: database space exceeded");
     assert_eq!((rejected.code(), rejected.message().to_owned()), expect);
+
     assert_eq!(alarm_request(Action::Deactivate, AlarmType::Nospace).await, raised);
     wait_for_alarms(&raised).await;
     assert!(own.put("k", "").await.is_err(), "the alarm is raised again");
+
     free.store(u64::MAX, Ordering::Relaxed);
     wait_for_alarms(&[]).await;
     own.put("k", "").await.unwrap();
@@ -110,6 +122,7 @@ async fn unknown_alarms_are_rejected() {
         let request = AlarmRequest { action: action as i32, member_id: 0, alarm };
         maintenance.alarm(by_member(&one.etcd, request)).await
     };
+
     let raise = AlarmRequest {
         action: Action::Activate as i32,
         member_id: me,
@@ -125,6 +138,7 @@ async fn unknown_alarms_are_rejected() {
             );
         }
     }
+
     let raised = AlarmMember { member_id: me, alarm: AlarmType::Nospace as i32 };
     assert_eq!(
         alarm_request(Action::Get, 0).await.unwrap().into_inner().alarms,
@@ -171,8 +185,9 @@ async fn other_maintenance_requests_succeed() {
     assert_ne!(hash(0).await.unwrap(), empty);
     assert_eq!(hash(1).await.unwrap(), empty, "as of that revision");
     assert_eq!(hash(9).await.unwrap_err().code(), Code::OutOfRange);
-    let whole = maintenance.hash(by_member(&one.etcd, HashRequest {})).await.unwrap().into_inner();
-    assert_eq!(whole.hash, hash(0).await.unwrap());
+    let response =
+        maintenance.hash(by_member(&one.etcd, HashRequest {})).await.unwrap().into_inner();
+    assert_eq!(response.hash, hash(0).await.unwrap());
 
     let unknown = by_member(&one.etcd, MoveLeaderRequest { target_id: 99 });
     let rejected = rejection(maintenance.move_leader(unknown).await);
@@ -230,24 +245,29 @@ async fn snapshot_has_the_format_of_etcd() {
     for n in 0..50 {
         one.etcd.own_client().put(format!("k{n}"), vec![n; 4096]).await.unwrap();
     }
+
     let maintenance = &one.etcd;
     let parts = copy(maintenance).await;
     let (checksum, content) = parts.split_last().unwrap();
-    let whole: Vec<u8> = content.iter().flat_map(|part| part.blob.to_vec()).collect();
-    assert_eq!(whole.len() % 512, 0);
-    assert_eq!(checksum.blob.as_ref(), digest::digest(&digest::SHA256, &whole).as_ref());
-    let mut left = whole.len() as u64;
+    let snapshot: Vec<u8> = content.iter().flat_map(|part| part.blob.to_vec()).collect();
+    assert_eq!(snapshot.len() % 512, 0);
+    assert_eq!(checksum.blob.as_ref(), digest::digest(&digest::SHA256, &snapshot).as_ref());
+
+    let mut left = snapshot.len() as u64;
     for part in content {
         assert!(part.blob.len() <= 32 * 1024);
         left -= part.blob.len() as u64;
         assert_eq!(part.remaining_bytes, left, "the checksum does not count");
     }
-    assert_eq!((left, checksum.remaining_bytes), (0, 0));
+    assert_eq!(left, 0);
+    assert_eq!(checksum.remaining_bytes, 0);
+
     // Like a file of `etcdctl snapshot save`, with the checksum at the end.
     let file = one.dir.path().join("saved");
-    std::fs::write(&file, [&whole[..], &checksum.blob].concat()).unwrap();
+    std::fs::write(&file, [&snapshot[..], &checksum.blob].concat()).unwrap();
     let summary = EtcdSnapshot::open(&file, None).unwrap().summary().clone();
-    assert_eq!((summary.revision, summary.versions), (51, 50));
+    assert_eq!(summary.revision, 51);
+    assert_eq!(summary.versions, 50);
     eventually_removed(&one).await;
 }
 

@@ -19,11 +19,11 @@ async fn point_is_created_compared_and_restored() {
     let one = TestCluster::start().await;
     let service = &one.etcd;
     one.node.client().put("a", "1").await.unwrap();
-    let made = service.create_point(create("p")).await.unwrap().into_inner().point.unwrap();
-    assert_eq!(
-        (made.name.as_str(), made.revision, made.expires, made.comment.as_str()),
-        ("p", 2, 0, "c")
-    );
+    let created = service.create_point(create("p")).await.unwrap().into_inner().point.unwrap();
+    assert_eq!(created.name.as_str(), "p");
+    assert_eq!(created.revision, 2);
+    assert_eq!(created.expires, 0);
+    assert_eq!(created.comment.as_str(), "c");
     one.node.client().put("a", "2").await.unwrap();
     one.node.client().put("b", "2").await.unwrap();
 
@@ -31,7 +31,8 @@ async fn point_is_created_compared_and_restored() {
     let mut parts = service.diff(Request::new(request)).await.unwrap().into_inner();
     let (mut keys, mut counts) = (Vec::new(), (0, 0, 0));
     while let Some(part) = parts.next().await.map(Result::unwrap) {
-        assert_eq!((part.from, part.to), (2, 4));
+        assert_eq!(part.from, 2);
+        assert_eq!(part.to, 4);
         counts = (counts.0 + part.created, counts.1 + part.changed, counts.2 + part.deleted);
         keys.extend(
             part.differences.into_iter().map(|it| (it.key, it.then.is_some(), it.now.is_some())),
@@ -40,21 +41,22 @@ async fn point_is_created_compared_and_restored() {
     assert_eq!(keys, [("a".into(), true, true), ("b".into(), false, true)]);
     assert_eq!(counts, (1, 1, 0));
 
-    let back = RollBackRequest { point: "p".into(), prefix: "a".into(), keep_secrets: false };
-    let done = service.roll_back(Request::new(back)).await.unwrap().into_inner();
-    assert_eq!(
-        (done.to, done.revision, done.events, done.undo.as_str()),
-        (2, 5, 1, "before-rollback-5")
-    );
+    let request = RollBackRequest { point: "p".into(), prefix: "a".into(), keep_secrets: false };
+    let response = service.roll_back(Request::new(request)).await.unwrap().into_inner();
+    assert_eq!(response.to, 2);
+    assert_eq!(response.revision, 5);
+    assert_eq!(response.events, 1);
+    assert_eq!(response.undo.as_str(), "before-rollback-5");
     assert_eq!(one.etcd.own_client().get("a").await.unwrap().unwrap().value, "1");
 
     let schedule = Schedule { name: "hourly".into(), every: 3600, keep: 3, last: 0 };
     let set = SetScheduleRequest { schedule: Some(schedule) };
     service.set_schedule(by_member(&one.etcd, set)).await.unwrap();
     let list = service.list_points(Request::new(ListPointsRequest {})).await.unwrap().into_inner();
-    let undo = list.points.iter().find(|point| point.name == done.undo).unwrap();
+    let undo = list.points.iter().find(|point| point.name == response.undo).unwrap();
     assert_eq!(undo.rollback_to, "p");
-    assert_eq!((list.schedules[0].every, list.schedules[0].keep), (3600, 3));
+    assert_eq!(list.schedules[0].every, 3600);
+    assert_eq!(list.schedules[0].keep, 3);
     let end = RemoveScheduleRequest { name: "hourly".into() };
     service.remove_schedule(by_member(&one.etcd, end)).await.unwrap();
     let gone = RemovePointRequest { name: "p".into() };
@@ -78,5 +80,6 @@ async fn invalid_requests_create_nothing() {
     let mut parts = service.diff(Request::new(request)).await.unwrap().into_inner();
     assert!(parts.next().await.unwrap().unwrap_err().message().contains("never"));
     let list = service.list_points(Request::new(ListPointsRequest {})).await.unwrap().into_inner();
-    assert_eq!((list.points.len(), list.schedules.len()), (0, 0));
+    assert_eq!(list.points.len(), 0);
+    assert_eq!(list.schedules.len(), 0);
 }

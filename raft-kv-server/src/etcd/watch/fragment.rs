@@ -64,9 +64,10 @@ mod tests {
             ..Event::default()
         };
         let events: Vec<Event> = values.iter().enumerate().map(event).collect();
-        let whole =
+        let full_response =
             WatchResponse { watch_id: 7, events: events.clone(), ..WatchResponse::default() };
-        let parts: Vec<WatchResponse> = parts(whole, limit).collect();
+
+        let parts: Vec<WatchResponse> = parts(full_response, limit).collect();
         assert_eq!(
             parts.iter().map(|part| part.events.len()).collect::<Vec<_>>(),
             expect,
@@ -75,6 +76,7 @@ mod tests {
         let marks: Vec<bool> = parts.iter().map(|part| part.fragment).collect();
         let due: Vec<bool> = (1..=parts.len()).map(|number| number < parts.len()).collect();
         assert_eq!(marks, due, "all but the last are marked");
+
         for part in &parts {
             assert!(part.encoded_len() < limit || part.events.len() == 1, "{}", part.encoded_len());
             assert_eq!(part.watch_id, 7);

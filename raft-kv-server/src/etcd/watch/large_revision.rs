@@ -144,7 +144,7 @@ impl LargeRevision<'_> {
 
     async fn send_whole(&self, beginning: &[u8], event_bytes: usize) -> Result<(), NotSent> {
         let len = beginning.len() + event_bytes;
-        let held = self.budget.take(len).await;
+        let permit = self.budget.take(len).await;
         let mut message = BytesMut::with_capacity(len);
         message.extend_from_slice(beginning);
 
@@ -157,7 +157,7 @@ impl LargeRevision<'_> {
         if message.len() != len {
             return Err(compacted_while_sent());
         }
-        Ok(self.out.send_encoded(message.freeze(), held).await?)
+        Ok(self.out.send_encoded(message.freeze(), permit).await?)
     }
 
     /// Returns the response without its events. Clients treat an empty last fragment as a progress

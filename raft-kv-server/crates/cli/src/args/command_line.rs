@@ -117,8 +117,8 @@ fn with_tip(mut error: clap::Error, root: &Command, words: &[OsString]) -> clap:
             let before = words.iter().skip(1).take_while(|word| *word != unknown.as_str());
             let command = before.filter_map(|word| Some(root.find_subcommand(word)?.get_name()));
             let command = command.chain([unknown.as_str()]).collect::<Vec<_>>().join(" ");
-            let found = KNOWN_ELSEWHERE.iter().find(|(known, _)| known.contains(&command.as_str()));
-            found.map(|(_, tip)| *tip)
+            let entry = KNOWN_ELSEWHERE.iter().find(|(known, _)| known.contains(&command.as_str()));
+            entry.map(|(_, tip)| *tip)
         }
         (ErrorKind::UnknownArgument, _, Some(ContextValue::String(unknown))) => {
             let is_same = |option: &Arg| option.get_long() == unknown.strip_prefix("--");
@@ -166,12 +166,10 @@ mod tests {
                 panic!("{line}")
             };
             let ConnectArgs { endpoints, client_key, timeout, cert, .. } = args.connect;
-            assert_eq!((endpoints.as_deref(), cert), (Some("a:1"), None), "{line}");
-            assert_eq!(
-                (client_key, timeout),
-                (Some("k".into()), Some(Duration::from_secs(90))),
-                "{line}"
-            );
+            assert_eq!(endpoints.as_deref(), Some("a:1"), "{line}");
+            assert_eq!(cert, None, "{line}");
+            assert_eq!(client_key, Some("k".into()), "{line}");
+            assert_eq!(timeout, Some(Duration::from_secs(90)), "{line}");
         }
         read("--data-dir d backup create f").unwrap();
         read("--endpoints a:1 enroll --name n --out d").unwrap();

@@ -21,9 +21,9 @@ pub fn parse_endpoints(list: &str) -> Result<Vec<String>, Failure> {
 /// Parses one endpoint to `HOST:PORT`. The prefix `https://` and a trailing slash are optional.
 pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
     let invalid = |why: &str| {
-        let shown = without_password(given);
+        let redacted = without_password(given);
         Failure::usage(format!(
-            "invalid endpoint {shown:?}: {why}; expected HOST:PORT or https://HOST:PORT"
+            "invalid endpoint {redacted:?}: {why}; expected HOST:PORT or https://HOST:PORT"
         ))
     };
     let place = match given.split_once("://") {
@@ -33,12 +33,12 @@ pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
         None => given,
     };
 
-    let place = place.strip_suffix('/').unwrap_or(place);
-    if place.contains(['/', '?', '#', '@']) || place.contains(char::is_whitespace) {
+    let address = place.strip_suffix('/').unwrap_or(place);
+    if address.contains(['/', '?', '#', '@']) || address.contains(char::is_whitespace) {
         return Err(invalid("it has more than a host and a port"));
     }
 
-    let (host, port) = place.rsplit_once(':').ok_or_else(|| invalid("it has no port"))?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("it has no port"))?;
     if !matches!(port.parse::<u16>(), Ok(1..)) || !port.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(invalid("the port must be from 1 to 65535"));
     }
@@ -50,7 +50,7 @@ pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
     if host.contains([':', '[', ']']) && !bracketed {
         return Err(invalid("an IPv6 address must be in brackets"));
     }
-    Ok(place.to_owned())
+    Ok(address.to_owned())
 }
 
 #[cfg(test)]

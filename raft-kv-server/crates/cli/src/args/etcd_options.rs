@@ -242,8 +242,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
 
 /// What raft-kv does with an option; `None` if etcd has no such option.
 pub fn treatment_of(name: &str) -> Option<Treatment> {
-    let found = OPTIONS.iter().find(|(names, _)| names.contains(&name));
-    found.map(|(_, treatment)| *treatment)
+    let entry = OPTIONS.iter().find(|(names, _)| names.contains(&name));
+    entry.map(|(_, treatment)| *treatment)
 }
 
 /// Returns why an option cannot have this value, or `None` if it can.

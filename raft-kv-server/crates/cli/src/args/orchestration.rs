@@ -268,14 +268,14 @@ fn parse_label(given: &str) -> Result<(String, String), String> {
 }
 
 fn parse_state(given: &str) -> Result<TaskState, String> {
-    let known = TaskState::ALL.into_iter().find(|state| state.as_str() == given);
+    let state = TaskState::ALL.into_iter().find(|state| state.as_str() == given);
     let words = || TaskState::ALL.map(TaskState::as_str).join(", ");
-    known.ok_or_else(|| format!("expected one of {}", words()))
+    state.ok_or_else(|| format!("expected one of {}", words()))
 }
 
 fn parse_cause(given: &str) -> Result<AlertKind, String> {
-    let known = AlertKind::ALL.into_iter().find(|kind| kind.as_str() == given);
-    known.ok_or_else(|| {
+    let kind = AlertKind::ALL.into_iter().find(|kind| kind.as_str() == given);
+    kind.ok_or_else(|| {
         format!("expected one of {}", AlertKind::ALL.map(AlertKind::as_str).join(", "))
     })
 }

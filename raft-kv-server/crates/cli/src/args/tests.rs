@@ -44,12 +44,14 @@ fn line(ways: &[usize], arguments: &[(usize, OsString)]) -> Vec<OsString> {
     let mut command = Cli::command();
     command.build();
     let (mut command, mut line) = (&command, vec![OsString::from("raft-kv")]);
+
     for way in ways {
         let below: Vec<_> = command.get_subcommands().collect();
         let Some(next) = below.get(way % below.len().max(1)) else { break };
         line.push(next.get_name().into());
         command = next;
     }
+
     let known: Vec<_> = command.get_arguments().collect();
     for (which, value) in arguments {
         // The command `help` has no arguments.

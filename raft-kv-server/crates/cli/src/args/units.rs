@@ -60,6 +60,7 @@ mod tests {
             let parsed = parse_duration(text).ok().map(|duration| duration.as_millis());
             assert_eq!(parsed, expect.map(u128::from), "{text:?}");
         };
+
         check("500ms", Some(500));
         check("90s", Some(90_000));
         check("10m0s", Some(600_000));
@@ -68,9 +69,11 @@ mod tests {
         check("1d", Some(86_400_000));
         check("0", Some(0));
         check("7", Some(7_000));
+
         for wrong in ["", "s", "-5s", "1.2.3s", "ms5", "5x", "5\u{fc}", "99999999999999999999d"] {
             check(wrong, None);
         }
+
         assert_eq!(parse_period("1s"), Ok(Duration::from_secs(1)));
         for short in ["0", "0s", "999ms", "x"] {
             parse_period(short).unwrap_err();

@@ -169,6 +169,7 @@ mod tests {
         assert_eq!(as_text(&off), "autolock is off: members start without an unlock key\n");
         let expect = r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
         assert_eq!(to_json(as_json(&off)), serde_json::from_str::<Value>(expect).unwrap());
+
         let key = Some("RAFTKV-UNLOCK-1-x".into());
         let on = AutolockStatus {
             locked: true,

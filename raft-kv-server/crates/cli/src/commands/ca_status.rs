@@ -621,10 +621,13 @@ mod tests {
             stolen: false,
             aborting: false,
         };
+
         let mut moved = CertifiedNode::new(NodeId(1), Role::Manager, "one", new);
         moved.verified = Some(new);
         let mut pending = CertifiedNode::new(NodeId(2), Role::Client, "build", old);
-        (pending.error, pending.expires) = ("no key".into(), Some(from_seconds(1_767_225_600)));
+        pending.error = "no key".into();
+        pending.expires = Some(from_seconds(1_767_225_600));
+
         CaStatus {
             trust_revision: 4,
             roots: vec![vec![Bytes::from_static(b"a")], vec![Bytes::from_static(b"b")]],
@@ -661,13 +664,12 @@ mod tests {
             RotationProgress::of(&status(), None).progress_line(),
             "1 of 1 members and 0 of 1 other nodes have moved; waiting for build"
         );
+
         let json = to_json(status_json(&status()));
         assert_eq!(json["nodes"][1]["pending"], true);
         assert_eq!(json["nodes"][0]["expires"], Value::Null);
-        assert_eq!(
-            (&json["phase"], &json["rotation"]["blocked"]),
-            (&json!("reissue"), &json!(false))
-        );
+        assert_eq!(json["phase"], json!("reissue"));
+        assert_eq!(json["rotation"]["blocked"], json!(false));
     }
 
     #[test]
@@ -706,7 +708,8 @@ mod tests {
     fn completed_rotation_names_old_certificates_and_excluded_nodes() {
         let mut status = status();
         let old = status.digests.remove(0);
-        (status.rotation, status.pending) = (None, Vec::new());
+        status.rotation = None;
+        status.pending = Vec::new();
         let text =
             |status: &CaStatus| RotationProgress::of(status, Some(status.digests[0])).status_line();
         assert!(

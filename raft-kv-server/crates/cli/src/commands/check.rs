@@ -180,6 +180,7 @@ mod tests {
     fn report_in_text_and_json() {
         let clean = CheckReport::default();
         assert_eq!(as_text(&clean), "no damage found\n");
+
         let file = Path::new("log/segment");
         let mut report = CheckReport::default();
         report.problems.push(Problem::damage(file, 64, "the record that begins here is damaged"));
@@ -193,8 +194,10 @@ mod tests {
              note    x: left over; no action needed\n\
              unseen  keyring: it is locked\n"
         );
+
         let json = to_json(as_json(&report));
-        assert_eq!((&json["damaged"], &json["problems"][0]["offset"]), (&json!(true), &json!(64)));
+        assert_eq!(json["damaged"], json!(true));
+        assert_eq!(json["problems"][0]["offset"], json!(64));
         assert_eq!(json["problems"][1]["severity"], "note");
         assert_eq!(json["problems"][1]["offset"], Value::Null);
     }

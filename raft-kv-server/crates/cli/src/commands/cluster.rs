@@ -282,6 +282,7 @@ mod tests {
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;
         assert_eq!(to_json(info_json(&info)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(to_json(info_json(&Info::default()))["leader"], Value::Null);
+
         let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));

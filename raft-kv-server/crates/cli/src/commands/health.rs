@@ -111,9 +111,7 @@ mod tests {
              b:1       unhealthy  -       no response within 1s\n"
         );
         let json = to_json(health_json(&all));
-        assert_eq!(
-            (&json["endpoints"][0]["healthy"], &json["endpoints"][1]["healthy"]),
-            (&json!(true), &json!(false))
-        );
+        assert_eq!(json["endpoints"][0]["healthy"], json!(true));
+        assert_eq!(json["endpoints"][1]["healthy"], json!(false));
     }
 }

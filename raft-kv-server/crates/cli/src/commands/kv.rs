@@ -217,10 +217,10 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
         return response.count.to_string();
     }
 
-    let shown: Vec<_> =
+    let visible: Vec<_> =
         response.kvs.iter().filter(|kv| !is_hidden(&kv.key, &request.range)).cloned().collect();
     let mut text =
-        kvs_text(&shown, !request.keys_only) + &hidden_note(response.kvs.len() - shown.len());
+        kvs_text(&visible, !request.keys_only) + &hidden_note(response.kvs.len() - visible.len());
     if response.more {
         text.push_str(&format!(
             "# {} of {} keys, limited by --limit\n",
@@ -266,19 +266,19 @@ mod tests {
 
     fn check_get(line: &[&str], expect: Result<RangeRequest, &str>) {
         let words = ["raft-kv", "get"].iter().chain(line);
-        let got = match Cli::try_parse_from(words).map(|cli| cli.command) {
+        let result = match Cli::try_parse_from(words).map(|cli| cli.command) {
             Ok(Command::Get(args)) => {
                 range_request(&args.get, args.encoding).map_err(|failure| failure.message)
             }
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         };
-        match (got, expect) {
-            (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{line:?}"),
+        match (result, expect) {
+            (Ok(result), Ok(expected)) => assert_eq!(result, expected, "{line:?}"),
             (Err(message), Err(part)) => {
                 assert!(message.contains(part), "{message:?} lacks {part:?}")
             }
-            (got, expected) => panic!("{line:?}: got {got:?}, expected {expected:?}"),
+            (result, expected) => panic!("{line:?}: got {result:?}, expected {expected:?}"),
         }
     }
 
@@ -323,6 +323,7 @@ mod tests {
                 ..range(KeyRange::key(&b"a"[..]))
             }),
         );
+
         let sorted = |sort_target, sort_order| {
             Ok(RangeRequest { sort_target, sort_order, ..range(KeyRange::key(&b"a"[..])) })
         };
@@ -332,6 +333,7 @@ mod tests {
             sorted(SortTarget::Value, SortOrder::Descend),
         );
         check_get(&["a", "--order", "descend"], sorted(SortTarget::Key, SortOrder::Descend));
+
         check_get(&["a", "--limit", "x"], Err("invalid value 'x'"));
         check_get(&["a", "--sort-by", "size"], Err("invalid value 'size'"));
     }
@@ -352,6 +354,7 @@ mod tests {
         assert_eq!(parse(&["k", "-5"]), Ok((Some(b"-5".to_vec()), 0)));
         assert_eq!(parse(&["k", ""]), Ok((Some(b"".to_vec()), 0)));
         assert_eq!(parse(&["k", "--ignore-value"]), Ok((None, 0)));
+
         assert!(parse(&["k"]).unwrap_err().contains("required"));
         assert!(parse(&["k", "v", "--ignore-value"]).unwrap_err().contains("cannot be used with"));
         assert!(parse(&["k", "v", "--lease", "-1"]).is_err());

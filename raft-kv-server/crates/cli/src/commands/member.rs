@@ -64,8 +64,8 @@ async fn update(
     let (_, members) = client.members().await?;
     let id = find(&members, member)?;
     let addr = parse_endpoint(addr)?;
-    let known = members.into_iter().find(|member| member.record.id == id);
-    let record = known.ok_or(Rejection::MemberNotFound { id })?.record;
+    let member = members.into_iter().find(|member| member.record.id == id);
+    let record = member.ok_or(Rejection::MemberNotFound { id })?.record;
 
     let what = format!("now has the address {addr}");
     let (_, members) = client.update_member(MemberRecord { addr, ..record }).await?;
@@ -175,16 +175,16 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
     check_addr(addr)?;
 
     for Member { record, .. } in members {
-        let taken = |field, value: &str| Rejection::MemberConflict {
+        let conflict = |field, value: &str| Rejection::MemberConflict {
             field,
             value: value.into(),
             owner: record.id,
         };
         if record.name == name {
-            return Err(taken(MemberField::Name, name));
+            return Err(conflict(MemberField::Name, name));
         }
         if record.addr == addr {
-            return Err(taken(MemberField::Address, addr));
+            return Err(conflict(MemberField::Address, addr));
         }
     }
     check_room(members, false)
@@ -204,11 +204,11 @@ pub async fn resolve(client: &Client, given: &str) -> Result<NodeId, Failure> {
 
 fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
     let id = given.parse::<NodeId>().ok();
-    let mut found = members
+    let mut matching = members
         .iter()
         .map(|member| &member.record)
         .filter(|it| it.name == given || Some(it.id) == id);
-    match (found.next(), found.next()) {
+    match (matching.next(), matching.next()) {
         (Some(one), None) => Ok(one.id),
         (Some(one), Some(other)) => Err(Failure::usage(format!(
             "{given:?} is ambiguous: it matches member {} ({}) and member {} ({}); use the full id",
@@ -268,19 +268,23 @@ mod tests {
     #[test]
     fn duplicates_and_full_clusters_are_rejected() {
         let check = |name: &str, addr: &str, part: &str| {
-            let got =
+            let result =
                 check_available(&members(), name, addr).map_err(|rejection| rejection.to_string());
             match part {
-                "" => assert_eq!(got, Ok(())),
-                part => assert!(got.clone().unwrap_err().contains(part), "{got:?} lacks {part:?}"),
+                "" => assert_eq!(result, Ok(())),
+                part => {
+                    assert!(result.clone().unwrap_err().contains(part), "{result:?} lacks {part:?}")
+                }
             }
         };
+
         check("four", "h4:1", "");
         check("one", "h4:1", "name \"one\" is used by member 00000000000000a1");
         check("four", "h2:1", "address \"h2:1\" is used by member 00000000000000b2");
         check("", "h4:1", "invalid name");
         check("a\nb", "h4:1", "invalid name");
         check("four", "h4", "invalid advertise address");
+
         let full: Vec<Member> = (1..=MAX_MEMBERS as u64)
             .map(|id| member(id, &format!("n{id}"), &format!("h{id}:1"), MemberRole::Voter))
             .collect();

@@ -182,13 +182,13 @@ impl NodeList {
 
     /// The node with this ID, name or unique prefix of an ID.
     fn find(&self, given: &str) -> Result<&NodeView, Failure> {
-        let found = NodeId::select(given, &self.nodes, |node| (node.id(), node.name()));
-        match found[..] {
+        let matching = NodeId::select(given, &self.nodes, |node| (node.id(), node.name()));
+        match matching[..] {
             [one] => Ok(one),
             [one, other, ..] => Err(Failure::usage(format!(
                 "{given:?} is ambiguous: it matches {} nodes, including {} ({}) and {} ({}); use \
                  the full id",
-                found.len(),
+                matching.len(),
                 one.id(),
                 one.name(),
                 other.id(),
@@ -265,7 +265,7 @@ impl NodeList {
     fn node_text(&self, node: &NodeView) -> Text {
         let record = &node.record;
         let now = self.status.now;
-        let seen =
+        let verified_root =
             record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
 
         let mut rows = vec![
@@ -274,7 +274,7 @@ impl NodeList {
             ("role", role_text(node.role(), &record.issued_for)),
             ("status", self.state(node)),
             ("root", record.issuer.to_string()),
-            ("verified", seen),
+            ("verified", verified_root),
             ("serial", to_hex(&record.serial)),
             ("joined", both_times(record.enrolled, now)),
             ("issued", both_times(record.issued, now)),
@@ -335,6 +335,7 @@ mod tests {
             now: from_seconds(1000),
             ..Default::default()
         };
+
         let record = MemberRecord {
             id: NodeId(0xa100_0000_0000_0000),
             name: "one".into(),
@@ -353,9 +354,9 @@ mod tests {
 
         let nodes = nodes();
         let check = |given: &str, expect: Result<&str, Kind>| {
-            let found = nodes.find(given);
+            let node = nodes.find(given);
             assert_eq!(
-                found.map(NodeView::name).map_err(|failure| failure.kind),
+                node.map(NodeView::name).map_err(|failure| failure.kind),
                 expect,
                 "{given:?}"
             );
@@ -382,18 +383,18 @@ mod tests {
              a200000000000000  deploy  client (user alice)  valid             16 minutes ago  in 3 days       abababababab  -\n\
              000000000000b200  rack7   worker               pending, expired  16 minutes ago  10 minutes ago  abababababab  -\n"
         );
+
         let json = to_json(nodes().json());
         assert_eq!(json["nodes"][0]["member"], "voter");
         assert_eq!(json["nodes"][0]["leader"], true);
         assert_eq!(json["nodes"][1]["member"], Value::Null);
-        assert_eq!(
-            (&json["nodes"][1]["admin"], &json["nodes"][1]["user"]),
-            (&json!(false), &json!("alice"))
-        );
+        assert_eq!(json["nodes"][1]["admin"], json!(false));
+        assert_eq!(json["nodes"][1]["user"], json!("alice"));
         assert_eq!(json["nodes"][2]["pending"], true);
         for none in ["verified", "readmit", "user"] {
             assert_eq!(json["nodes"][2][none], Value::Null, "{none}");
         }
+
         let all = nodes();
         let text = all.node_text(&all.nodes[2]).render(false);
         assert!(text.contains("expires     1970-01-01T00:06:40Z (10 minutes ago)"), "{text}");

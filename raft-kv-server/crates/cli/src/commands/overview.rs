@@ -452,9 +452,9 @@ fn version_text(cluster: ClusterVersion, supported: ClusterVersion) -> String {
 /// The numbers of objects, tasks and workers, omitting counts that are zero.
 fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
     fn list<'a>(all: impl Iterator<Item = (&'a str, u64)>) -> String {
-        let known =
+        let counts =
             all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
-        known.collect::<Vec<_>>().join(", ")
+        counts.collect::<Vec<_>>().join(", ")
     }
 
     let nodes = WorkerState::ALL.map(|state| {

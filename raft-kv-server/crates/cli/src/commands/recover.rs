@@ -60,10 +60,10 @@ fn compromise_text(status: &RecoverStatus, args: &CompromiseArgs) -> String {
     let report = match (status, &parts(status).1.purged) {
         (RecoverStatus::Done(_), Some(report)) => report,
         (RecoverStatus::Possible(_), plan) if args.stolen => {
-            let known = plan
+            let removal_text = plan
                 .as_ref()
                 .map_or(String::new(), |plan| compromise::removed_text(plan, "to remove"));
-            return known
+            return removal_text
                 + "The rules of --stolen also apply to the latest changes, which only the log \
                    has.\n";
         }
@@ -345,17 +345,20 @@ mod tests {
         ] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
+
         let json = to_json(as_json(&status, Path::new("/d")));
         assert_eq!(json["new"], Value::Null);
-        assert_eq!((&json["old"]["uncertain"], &json["status"]), (&json!(2), &json!("possible")));
-        let done = Recovery {
+        assert_eq!(json["old"]["uncertain"], json!(2));
+        assert_eq!(json["status"], json!("possible"));
+
+        let recovery = Recovery {
             new_id: NodeId(3),
             kept_revision: 12,
             new_revision: 112,
             set_aside: "epoch-1".into(),
             ..sample()
         };
-        let status = RecoverStatus::Done(done);
+        let status = RecoverStatus::Done(recovery);
         let text = as_text(&status, Path::new("/d"), None);
         for part in
             ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"]
@@ -363,7 +366,9 @@ mod tests {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
         let new = &to_json(as_json(&status, Path::new("/d")))["new"];
-        assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
+        assert_eq!(new["epoch"], json!(2));
+        assert_eq!(new["revision"], json!(112));
+
         let learner =
             RecoverStatus::Possible(Recovery { role: Some(MemberRole::Learner), ..sample() });
         assert!(as_text(&learner, Path::new("/d"), None).contains("this learner"));

@@ -207,24 +207,24 @@ async fn roll_back(
     }
 
     let client = args.reason.of(client);
-    let done = follow(&client, target.roll_back(&client, &prefix, secrets), output).await?;
+    let result = follow(&client, target.roll_back(&client, &prefix, secrets), output).await?;
     let scope = if prefix.is_empty() { String::new() } else { prefix_option(&prefix) };
     output.print(
-        || RollbackJson { point: target.point_name(), done: &done },
+        || RollbackJson { point: target.point_name(), done: &result },
         || {
-            kept_summary("kept", done.kept)
-                + &match &done.undo {
+            kept_summary("kept", result.kept)
+                + &match &result.undo {
                     Some(undo) => format!(
                         "rolled back {} to revision {}, as revision {}; undo with `raft-kv \
                          rollback to {}{scope}`\n",
-                        count(done.events, "key"),
-                        done.to,
-                        done.revision,
+                        count(result.events, "key"),
+                        result.to,
+                        result.revision,
                         shell_word(undo)
                     ),
                     None => format!(
                         "nothing to roll back to revision {}; nothing was changed\n",
-                        done.to
+                        result.to
                     ),
                 }
         },
@@ -610,6 +610,7 @@ mod tests {
             Some(KeyValue { value: value.into(), mod_revision, ..KeyValue::default() })
         };
         let difference = |old, new| KeyChange { key: "k".into(), old, new, ..Default::default() };
+
         for (difference, text, json) in [
             (
                 difference(kv("old", 2), kv("new", 5)),
@@ -627,13 +628,8 @@ mod tests {
                 json!({ "change": "deleted", "key": "k", "old": "new", "old_revision": 5 }),
             ),
         ] {
-            assert_eq!(
-                (
-                    difference_text(&difference, Preview::DryRun).as_str(),
-                    to_json(difference_json(&difference))
-                ),
-                (text, json)
-            );
+            assert_eq!(difference_text(&difference, Preview::DryRun).as_str(), text);
+            assert_eq!(to_json(difference_json(&difference)), json);
         }
     }
 

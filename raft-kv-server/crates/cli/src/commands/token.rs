@@ -140,8 +140,8 @@ fn role_of(role: TokenRole) -> Role {
 /// The role of the token with this ID.
 async fn role_of_token(client: &Client, given: &str) -> Result<Role, Failure> {
     let tokens = client.tokens().await?;
-    let found = tokens.iter().find(|(id, _)| id == given);
-    found.map(|(_, record)| record.role).ok_or_else(|| {
+    let entry = tokens.iter().find(|(id, _)| id == given);
+    entry.map(|(_, record)| record.role).ok_or_else(|| {
         let why = format!("no token has the ID {given:?}; `raft-kv token ls` lists all tokens");
         Failure::not_found(why)
     })
@@ -277,6 +277,7 @@ mod tests {
             )
             .unwrap()
         );
+
         let text = tokens_text(&tokens, from_seconds(1_767_225_630)).render(false);
         assert_eq!(
             text,

@@ -46,17 +46,17 @@ pub fn summary(change: &KeyChange) -> Markup {
 /// The differences for the first changes. `all` is the total number of changes, including any that
 /// are not in the list.
 pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
-    let shown = &changes[..changes.len().min(MAX_CHANGES)];
-    let has_only_index = shown.iter().all(|change| is_index_key(&change.key));
+    let visible = &changes[..changes.len().min(MAX_CHANGES)];
+    let has_only_index = visible.iter().all(|change| is_index_key(&change.key));
     html! {
-        @for change in shown.iter().filter(|change| has_only_index || !is_index_key(&change.key)) {
+        @for change in visible.iter().filter(|change| has_only_index || !is_index_key(&change.key)) {
             section.change {
                 p { (summary(change)) }
                 @if with_authors && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }
                 (parts(change))
             }
         }
-        @if all > shown.len() as u64 { p.dim { "and " (all - shown.len() as u64) " more" } }
+        @if all > visible.len() as u64 { p.dim { "and " (all - visible.len() as u64) " more" } }
     }
 }
 

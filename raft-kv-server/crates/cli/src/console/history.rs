@@ -147,9 +147,9 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
             @for changes in page.changes.chunk_by(|one, next| one.revision == next.revision) {
                 li {
                     p { a href=(scope.link("change", changes[0].revision)) { "Revision " (changes[0].revision) } ", " (author(changes[0].by.as_ref())) }
-                    @let shown: Vec<_> = changes.iter().filter(|change| !is_hidden(&change.key, &range)).collect();
-                    @for change in shown.iter().take(KEYS_PER_REVISION) { p { (summary(change)) } }
-                    @if shown.len() > KEYS_PER_REVISION { p.dim { "and more keys" } }
+                    @let visible: Vec<_> = changes.iter().filter(|change| !is_hidden(&change.key, &range)).collect();
+                    @for change in visible.iter().take(KEYS_PER_REVISION) { p { (summary(change)) } }
+                    @if visible.len() > KEYS_PER_REVISION { p.dim { "and more keys" } }
                 }
             }
         }
@@ -357,9 +357,9 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
 
         let points = client.points().await?.1.points;
         let target = Target::at(points, revision.saturating_sub(1), &prefix);
-        let done = target.roll_back(&client, &prefix, SecretRollback::Check).await?;
-        Ok(if done.events > 0 {
-            scope.link("change", done.revision)
+        let result = target.roll_back(&client, &prefix, SecretRollback::Check).await?;
+        Ok(if result.events > 0 {
+            scope.link("change", result.revision)
         } else {
             scope.link("rollback", revision)
         })

@@ -156,9 +156,9 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
 /// a new segment.
 fn lines(plot: &Plot, samples: &[Sample], start: i64, end: i64) -> Vec<Vec<(i64, f64)>> {
     let step = ((end - start) / MAX_POINTS).max(SAMPLE_INTERVAL.as_secs() as i64);
-    let shown = samples.iter().filter(|sample| (start..=end).contains(&sample.time));
+    let visible = samples.iter().filter(|sample| (start..=end).contains(&sample.time));
     let points: Vec<_> =
-        shown.filter_map(|sample| Some((sample.time, (plot.value)(sample)?))).collect();
+        visible.filter_map(|sample| Some((sample.time, (plot.value)(sample)?))).collect();
     let highest = |group: &[(i64, f64)]| {
         (group[0].0, group.iter().map(|(_, value)| *value).fold(0.0, f64::max))
     };

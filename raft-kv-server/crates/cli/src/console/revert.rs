@@ -46,10 +46,10 @@ async fn preview_content(console: &Console, fields: &Fields) -> Result<Markup, F
 
 pub async fn revert(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
-    let done = async {
+    let result = async {
         let object = Object { version: form.revision("seen")?, ..reverted(&console, &form).await? };
         update_object(&console.connect, &console.client, object).await?;
         Ok(link("service", &[("id", form.text("id"))]))
     };
-    console.next_page(TASKS, done.await)
+    console.next_page(TASKS, result.await)
 }

@@ -244,6 +244,7 @@ mod tests {
             task.status.state = state;
             task
         };
+
         let state = Orchestration {
             tasks: vec![
                 task(1, 1, TaskState::Failed),
@@ -253,10 +254,12 @@ mod tests {
             workers: [worker(1, WorkerState::Ready), worker(2, WorkerState::Down)].into(),
             ..Default::default()
         };
+
         let shown: Vec<_> =
             state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
         assert_eq!(shown, ["failed", "running", "lost"]);
         assert_eq!(running(&state, &state.tasks), 1);
+
         let mut rows = Vec::from_iter(state.tasks.iter().rev());
         assert_eq!(take_replaced(&mut rows), [(("web", 1), vec![&state.tasks[0]])].into());
         assert_eq!(rows.len(), 2);
@@ -274,7 +277,8 @@ mod tests {
             (Failed, Some(WorkerState::Down), Some("it has ended: note")),
         ] {
             let mut task = Task::new("web", 1, "").node(worker.map(|_| NodeId(1)));
-            (task.status.state, task.status.message) = (state, "note".into());
+            task.status.state = state;
+            task.status.message = "note".into();
             let worker = worker.map(|state| worker_in(NodeId(1), state));
             assert_eq!(why_not_running(&task, worker.as_ref()).as_deref(), expect);
         }

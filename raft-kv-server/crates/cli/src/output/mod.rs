@@ -569,10 +569,8 @@ mod tests {
         let responses = Some(vec![Info { member: NodeId(2), ..Default::default() }]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = to_json(members_json(&members, &status));
-        assert_eq!(
-            (&list["stale"], &list["members"][0]["responds"]),
-            (&json!(true), &json!(false))
-        );
+        assert_eq!(list["stale"], json!(true));
+        assert_eq!(list["members"][0]["responds"], json!(false));
         assert_eq!(
             members_text(&members, &status).render(false),
             "ID                NAME    ADDRESS  STATUS                 VERSION\n\
@@ -582,10 +580,8 @@ mod tests {
         );
         // After a change, the members are not asked.
         let list = to_json(members_json(&members, &MembersStatus::default()));
-        assert_eq!(
-            (&list["members"][0]["responds"], &list["members"][0]["version"]),
-            (&json!(null), &json!(null))
-        );
+        assert_eq!(list["members"][0]["responds"], json!(null));
+        assert_eq!(list["members"][0]["version"], json!(null));
     }
 
     #[test]

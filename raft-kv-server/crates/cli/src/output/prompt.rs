@@ -4,9 +4,9 @@ use std::io::{self, IsTerminal, Write};
 
 /// Asks the user a yes-or-no question. Without a terminal, the answer is no.
 pub fn confirm(question: &str) -> bool {
-    let mut answer = String::new();
+    let mut response = String::new();
     io::stdin().is_terminal()
         && write!(io::stderr(), "{question} [y/N] ").is_ok()
-        && io::stdin().read_line(&mut answer).is_ok()
-        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+        && io::stdin().read_line(&mut response).is_ok()
+        && matches!(response.trim().to_lowercase().as_str(), "y" | "yes")
 }

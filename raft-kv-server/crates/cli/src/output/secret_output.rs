@@ -167,14 +167,12 @@ mod tests {
         let output = SecretOutput::open(Some(&path), Overwrite::Allow).unwrap();
         assert_eq!(mode(&output.0.as_ref().unwrap().partial), 0o600);
         drop(output);
-        assert_eq!(
-            (fs::read_to_string(&path).unwrap().as_str(), names()),
-            ("old", 1),
-            "nothing was written"
-        );
+        assert_eq!(fs::read_to_string(&path).unwrap().as_str(), "old", "nothing was written");
+        assert_eq!(names(), 1, "nothing was written");
 
         assert!(SecretOutput::open(Some(&path), Overwrite::Allow).unwrap().write("new").unwrap());
-        assert_eq!((fs::read_to_string(&path).unwrap().as_str(), names()), ("new\n", 1));
+        assert_eq!(fs::read_to_string(&path).unwrap().as_str(), "new\n");
+        assert_eq!(names(), 1);
         assert_eq!(mode(&path), 0o600);
         assert_eq!(
             io::read_to_string(reader).unwrap(),

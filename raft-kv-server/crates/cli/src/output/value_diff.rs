@@ -54,9 +54,9 @@ impl Part {
 /// Returns at most [`MAX_CHARS`] characters from `start` on, with an ellipsis for each omitted end.
 fn shorten(text: &str, start: usize) -> String {
     let mut rest = text.chars().skip(start);
-    let shown: String = rest.by_ref().take(MAX_CHARS).collect();
+    let text: String = rest.by_ref().take(MAX_CHARS).collect();
     let mark = |is_cut| if is_cut { "…" } else { "" };
-    format!("{}{shown}{}", mark(start > 0), mark(rest.next().is_some()))
+    format!("{}{text}{}", mark(start > 0), mark(rest.next().is_some()))
 }
 
 /// What a change did to its key.
@@ -195,11 +195,11 @@ mod tests {
     fn check(old: &str, new: &str, expect: &[&str]) {
         let side = |text: &Option<String>| text.clone().unwrap_or("-".into());
         let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
-        let found: Vec<_> = found
+        let changed_parts: Vec<_> = found
             .iter()
             .map(|it| format!("{}|{}|{}", it.place, side(&it.old), side(&it.new)))
             .collect();
-        assert_eq!(found, expect);
+        assert_eq!(changed_parts, expect);
     }
 
     #[test]
@@ -242,9 +242,9 @@ mod tests {
             (json(500, "1"), json(500, "2")),
             ("1\n".repeat(500), "2\n".repeat(500)),
         ] {
-            let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
-            assert!((1..=MAX_PARTS + 1).contains(&found.len()));
-            assert!(found.iter().all(|part| part.place.chars().count() <= MAX_CHARS + 1));
+            let changed_parts = parts(Some(old.as_bytes()), Some(new.as_bytes()));
+            assert!((1..=MAX_PARTS + 1).contains(&changed_parts.len()));
+            assert!(changed_parts.iter().all(|part| part.place.chars().count() <= MAX_CHARS + 1));
         }
     }
 

@@ -111,8 +111,8 @@ fn documents_contain_all_settings() {
 
 #[test]
 fn packaged_file_is_valid() {
-    let known = settings_command();
-    let with_default = known.get_arguments().filter(|arg| valid_default(arg).is_some());
+    let command = settings_command();
+    let with_default = command.get_arguments().filter(|arg| valid_default(arg).is_some());
     let defaults: Vec<String> = with_default.map(assignment).collect();
     assert!(defaults.contains(&"metrics-tls = false".to_owned()), "{defaults:?}");
 
@@ -124,7 +124,7 @@ fn packaged_file_is_valid() {
         let path = dir.path().join("raft-kv.toml");
         fs::write(&path, text).unwrap();
         let mut problems = Vec::new();
-        super::file::read(&path, &known, &mut problems);
+        super::file::read(&path, &command, &mut problems);
         assert!(problems.is_empty(), "{problems:?}");
     }
 }

@@ -137,8 +137,8 @@ fn word_of(value: &DeValue, arg: &Arg) -> Result<OsString, String> {
 
 /// Returns the known name that the user probably meant by `name`.
 pub fn similar_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let known = known.map(|other| (strsim::jaro_winkler(name, other), other));
-    let (similarity, nearest) = known.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
+    let candidates = known.map(|other| (strsim::jaro_winkler(name, other), other));
+    let (similarity, nearest) = candidates.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
     (similarity >= SIMILAR).then_some(nearest)
 }
 
@@ -165,6 +165,7 @@ mod tests {
         check("", &[], &[]);
         check("name = \"a\" # comment\n", &[("name", &["a"])], &[]);
         check("join = \"a:1,b:2\"", &[("join", &["a:1,b:2"])], &[]);
+
         check("join = [\"a:1\", \"b:2\"]", &[("join", &["a:1", "b:2"])], &[]);
         check(
             "external-signer-arg = [\"-k\", \"x,y\"]",
@@ -190,6 +191,7 @@ mod tests {
         check("name = \"a\"\nlisten_addr = \"x\"", name, &[(2, "did you mean listen-addr?")]);
         check("qqq = 1", &[], &[(1, "unknown setting qqq")]);
         check("[member]\nname = \"a\"", &[], &[(1, "unknown setting member")]);
+
         check("name = true", &[], &[(1, "name: expected a text in quotes, not the type boolean")]);
         check("name = [\"a\"]", &[], &[(1, "not the type array")]);
         check("scrub-rate = true", &[], &[(1, "scrub-rate: expected a number")]);
@@ -212,12 +214,14 @@ mod tests {
             &[(1, "join: invalid endpoint \"b\": it has no port")],
         );
         check("log = \"raft_kv=loud\"\nname = \"a\"", name, &[(1, "log: ")]);
+
         // All errors are reported, in the order of the file.
         check(
             "worker-heartbeat = \"1h\"\nbad = 1\n",
             &[],
             &[(1, "from 1s to 5m"), (2, "unknown setting bad")],
         );
+
         check("name = \"a\"\nname = \"b\"", &[], &[(2, "duplicate key")]);
         check("\nname = node1 # here", &[], &[(2, "a text needs quotes: name = \"node1\"")]);
         check("listen-addr = 10.0.0.1:2380", &[], &[(1, "listen-addr = \"10.0.0.1:2380\"")]);

@@ -126,21 +126,21 @@ fn load_from(
     environment: Environment,
 ) -> Result<LoadedSettings, Failure> {
     let set = |name: &str| environment(name).filter(|value| !value.is_empty());
-    let known = settings_command();
+    let command = settings_command();
     let mut given = GivenValues::new();
     let mut problems = Vec::new();
 
     let file = file.map(Path::to_owned).or_else(|| set(variables::CONFIG).map(PathBuf::from));
     if let Some(file) = &file {
-        let values = file::read(file, &known, &mut problems);
+        let values = file::read(file, &command, &mut problems);
         given.extend(values.into_iter().map(|(name, words)| (name, (words, Source::File))));
     }
 
     // The environment overrides the file.
-    for name in known.get_arguments().map(name_of) {
+    for name in command.get_arguments().map(name_of) {
         if let Some((variable, value)) = variables::find(name, &set) {
             let words = vec![value];
-            match check_words(&known, name, &words) {
+            match check_words(&command, name, &words) {
                 Ok(()) => drop(given.insert(name.to_owned(), (words, Source::Environment))),
                 Err(why) => problems.push(format!("{variable}: {why}")),
             }
@@ -164,7 +164,7 @@ fn load_from(
         settings.listen.forget_last_start();
     }
 
-    let visible = known.get_arguments().filter(|arg| !arg.is_hide_set());
+    let visible = command.get_arguments().filter(|arg| !arg.is_hide_set());
     let values = visible.map(|arg| setting_value(arg, options, &given, &set)).collect();
     Ok(LoadedSettings { settings, values, file, problems })
 }

@@ -10,16 +10,17 @@ fn load(words: &[&str], environment: &[(&str, &str)], file: &str) -> LoadedSetti
     let words: Vec<OsString> =
         std::iter::once(&"raft-kv").chain(words).map(OsString::from).collect();
     let variable = |name: &str| {
-        let found = environment.iter().find(|(known, _)| *known == name);
-        found.map(|(_, value)| OsString::from(value))
+        let entry = environment.iter().find(|(known, _)| *known == name);
+        entry.map(|(_, value)| OsString::from(value))
     };
     load_from(&words, Some(&path), &variable).unwrap()
 }
 
 #[track_caller]
 fn check(loaded: &LoadedSettings, name: &str, value: Option<&str>, source: Source) {
-    let found = loaded.values.iter().find(|setting| setting.name == name).unwrap();
-    assert_eq!((found.value.as_deref(), found.source), (value, source), "{name}");
+    let setting = loaded.values.iter().find(|setting| setting.name == name).unwrap();
+    assert_eq!(setting.value.as_deref(), value, "{name}");
+    assert_eq!(setting.source, source, "{name}");
 }
 
 #[test]
@@ -33,6 +34,7 @@ fn options_come_before_environment_file_and_default() {
         check(&loaded, "listen-addr", Some(&addr.to_string()), source);
         addr.port()
     };
+
     assert_eq!(port(option, environment, file, Source::Flag), 1);
     assert_eq!(port(option, environment, "", Source::Flag), 1);
     assert_eq!(port(option, &[], file, Source::Flag), 1);
@@ -41,8 +43,10 @@ fn options_come_before_environment_file_and_default() {
     assert_eq!(port(&["start"], environment, "", Source::Environment), 2);
     assert_eq!(port(&["start"], &[], file, Source::File), 3);
     assert_eq!(port(&["start"], &[], "", Source::Default), 2380);
+
     // An empty variable is the same as none.
     assert_eq!(port(&["start"], &[("RAFT_KV_LISTEN_ADDR", "")], file, Source::File), 3);
+
     for command in ["check", "show"] {
         assert_eq!(port(&["config", command], environment, file, Source::Environment), 2);
     }
@@ -68,7 +72,8 @@ fn setting_that_is_not_in_the_file_has_its_default_again() {
     assert_eq!(with_file.etcd_addr, Some("0.0.0.0:2379".parse().unwrap()));
     // The member uses what it remembers.
     let without = listen(None);
-    assert_eq!((without.listen_addr, without.etcd_addr), (None, None));
+    assert_eq!(without.listen_addr, None);
+    assert_eq!(without.etcd_addr, None);
 }
 
 #[test]

@@ -49,13 +49,15 @@ pub fn log_unknown() {
 }
 
 fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
-    let known = known();
+    let variable_names = known();
     let warning = |name: String| {
         let suffix = name
             .strip_prefix(PREFIX)
-            .filter(|_| !known.contains(&name) && !is_from_kubernetes(&name))?;
-        let similar =
-            similar_name(suffix, known.iter().filter_map(|name| name.strip_prefix(PREFIX)));
+            .filter(|_| !variable_names.contains(&name) && !is_from_kubernetes(&name))?;
+        let similar = similar_name(
+            suffix,
+            variable_names.iter().filter_map(|name| name.strip_prefix(PREFIX)),
+        );
         let advice =
             similar.map(|similar| format!("; did you mean {PREFIX}{similar}?")).unwrap_or_default();
         Some(format!("unknown environment variable {name}{advice}"))
@@ -71,12 +73,12 @@ pub fn is_from_kubernetes(name: &str) -> bool {
 
 /// Returns the variables of all settings, and every variable that a help text mentions.
 fn known() -> BTreeSet<String> {
-    let mut known = BTreeSet::from([CONFIG, RESTART_COUNT].map(str::to_owned));
-    known.extend(DEVELOPMENT.map(str::to_owned));
-    known.extend(SECRETS.map(|secret| secret.file_variable()));
-    known.extend(settings_command().get_arguments().map(|arg| variable_of(name_of(arg))));
-    add_documented(&Cli::command(), &mut known);
-    known
+    let mut variable_names = BTreeSet::from([CONFIG, RESTART_COUNT].map(str::to_owned));
+    variable_names.extend(DEVELOPMENT.map(str::to_owned));
+    variable_names.extend(SECRETS.map(|secret| secret.file_variable()));
+    variable_names.extend(settings_command().get_arguments().map(|arg| variable_of(name_of(arg))));
+    add_documented(&Cli::command(), &mut variable_names);
+    variable_names
 }
 
 fn add_documented(command: &Command, known: &mut BTreeSet<String>) {
@@ -95,16 +97,17 @@ mod tests {
 
     #[test]
     fn variables_are_known_or_reported() {
-        let known = known();
+        let variable_names = known();
         for name in [
             "RAFT_KV_LISTEN_ADDR",
             "RAFT_KV_ENDPOINTS",
             "RAFT_KV_DATA_DIR",
             "RAFT_KV_BACKUP_KEY_FILE",
         ] {
-            assert!(known.contains(name), "{name}");
+            assert!(variable_names.contains(name), "{name}");
         }
-        assert_eq!(known.iter().find(|name| is_from_kubernetes(name)), None);
+        assert_eq!(variable_names.iter().find(|name| is_from_kubernetes(name)), None);
+
         let names = [
             "PATH",
             "RAFT_KV_TOKEN",
@@ -116,9 +119,9 @@ mod tests {
             "RAFT_KV_PORT_2379_TCP_ADDR",
             "RAFT_KV_LISTEN_ADRR",
         ];
-        let found = unknown(names.into_iter().map(str::to_owned));
+        let unknown_names = unknown(names.into_iter().map(str::to_owned));
         let expect =
             "unknown environment variable RAFT_KV_LISTEN_ADRR; did you mean RAFT_KV_LISTEN_ADDR?";
-        assert_eq!(found, [expect]);
+        assert_eq!(unknown_names, [expect]);
     }
 }

@@ -142,8 +142,8 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
     };
     work_until("a session with the new manager", &mut agent, has_moved).await;
 
-    let refused = Agent::start(config).await.unwrap_err().to_string();
-    assert!(refused.contains("another process uses"), "{refused}");
+    let error = Agent::start(config).await.unwrap_err().to_string();
+    assert!(error.contains("another process uses"), "{error}");
 
     // A copy of the files finds that manager, too, but gets the session only after the original.
     let copy = tempfile::tempdir().unwrap();

@@ -29,9 +29,9 @@ pub fn archive(dir: &Path, member: &Member, more: &[&str]) -> Command {
 pub fn wait_for_event(running: &mut Process, look: impl Fn(&Value) -> bool) -> Value {
     let end = std::time::Instant::now() + LIMIT;
     loop {
-        let found = running.next_json().expect("the archiver runs");
-        if look(&found) {
-            return found;
+        let event = running.next_json().expect("the archiver runs");
+        if look(&event) {
+            return event;
         }
         assert!(std::time::Instant::now() < end, "not within {LIMIT:?}");
     }
@@ -52,14 +52,14 @@ fn verify(dir: &Path) -> Value {
 
 pub fn restore(archive_dir: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
     let listen = free_address();
-    let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", &free_address()];
-    cli_on(dir, &[&["backup", "restore", path_str(archive_dir)], &place[..], more].concat())
+    let member_args = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", &free_address()];
+    cli_on(dir, &[&["backup", "restore", path_str(archive_dir)], &member_args[..], more].concat())
 }
 
 /// All keys of a member with their values.
 fn keys(member: &Member) -> BTreeMap<String, String> {
-    let found = member.cli(&["get", "", "--prefix"]).json();
-    let kvs = found["kvs"].as_array().unwrap();
+    let response = member.cli(&["get", "", "--prefix"]).json();
+    let kvs = response["kvs"].as_array().unwrap();
     kvs.iter().map(|kv| (text_field(kv, "key"), text_field(kv, "value"))).collect()
 }
 
@@ -84,8 +84,8 @@ impl ExpectedKeys {
 /// ones.
 fn check_restore(dir: &Path, at: &Path, revision: i64, written: &ExpectedKeys) {
     let _ = fs::remove_dir_all(at);
-    let made = restore(dir, at, &["--to", &revision.to_string()]).json();
-    assert_eq!(made["from_revision"], revision);
+    let restored = restore(dir, at, &["--to", &revision.to_string()]).json();
+    assert_eq!(restored["from_revision"], revision);
     assert_eq!(keys(&Member::restart(at)), written.at(revision), "revision {revision}");
 }
 
@@ -133,18 +133,22 @@ fn a_replaced_root_returns_only_on_request() {
         ["archive", "key", "new", "old"].map(|name| temp_dir.path().join(name));
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
     let with_key = ["--key-file", path_str(&key)];
+
     let mut archiver = spawn(archive(&dir, &member, &with_key));
     wait_for_event(&mut archiver, |event| event["event"] == "full");
+
     let before = member.put("k", "1").to_string();
     member.put("k", "2");
     member.cli(&["ca", "rotate"]).assert_success();
     let client = ClientFiles::issue(&member, "late", temp_dir.path(), &[]);
     wait_until_archived(&mut archiver, member.put("k", "3"));
     archiver.kill();
+
     restore(&dir, &new, &with_key).assert_success();
     let restored = Member::restart(&new);
     // The client knows only the new root, and the full backup knows neither of them.
     assert_eq!(client.cli(&restored.addr, &["get", "k"]).json()["kvs"][0]["value"], "3");
+
     let earlier = [&with_key[..], &["--to", &before]].concat();
     restore(&dir, &old, &earlier).assert_fails(1, &["root", "was replaced", "--undo-revocations"]);
     let undone = restore(&dir, &old, &[&earlier[..], &["--undo-revocations"]].concat()).json();
@@ -161,6 +165,7 @@ fn archive_survives_killed_members_and_archiver() {
     let mut third = first.add_member("three", temp_dir.path());
     let mut written = ExpectedKeys(Vec::new());
     written.put(&first, "a", "0");
+
     // The archiver's own member is killed later, so it has to find the others.
     wait_until("the member has stored the addresses of the others", || {
         stored_config(&third.data_dir).unwrap().members.len() == 3
@@ -168,27 +173,34 @@ fn archive_survives_killed_members_and_archiver() {
     let mut running = spawn(archive(&dir, &third, &[]));
     let begun = wait_for_event(&mut running, |event| event["event"] == "full");
     let from = begun["backup"]["revision"].as_i64().unwrap();
+
     let one = written.put(&first, "a", "1");
     wait_until_archived(&mut running, one);
+
     third.running.kill();
     let two = written.put(&first, "b", "2");
     wait_until_archived(&mut running, two);
+
     running.kill();
     let three = written.put(&first, "a", "3");
     let mut running = spawn(archive(&dir, &third, &[]));
     wait_until_archived(&mut running, three);
+
     // On SIGTERM the archiver completes its current file.
     let four = written.put(&first, "c", "4");
     wait_for_event(&mut running, |event| {
         event["event"] == "status" && event["revision"].as_i64() >= Some(four)
     });
     assert_eq!(running.stop().unwrap().code, Some(0));
-    let found = verify(&dir);
-    assert_eq!((&found["revision"], &found["full_backups"]), (&four.into(), &1.into()), "{found}");
-    assert_eq!(found["gaps"], json!([]));
+
+    let report = verify(&dir);
+    assert_eq!(report["revision"], four, "{report}");
+    assert_eq!(report["full_backups"], 1, "{report}");
+    assert_eq!(report["gaps"], json!([]));
     for revision in [from, one, two, three, four] {
         check_restore(&dir, &new, revision, &written);
     }
+
     restore(&dir, &temp_dir.path().join("none"), &["--to", "1999-01-01"])
         .assert_fails(1, &["older"]);
     restore(&dir, &temp_dir.path().join("none"), &["--to", "999"])
@@ -202,6 +214,7 @@ fn archive_survives_killed_members_and_archiver() {
     let empty = temp_dir.path().join("empty");
     fs::create_dir(&empty).unwrap();
     raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);
+
     let mut again = spawn(archive(&dir, &second, &[]));
     wait_for_event(&mut again, |event| event["event"] == "status");
     run(archive(&dir, &second, &[]), &[]).assert_fails(1, &["another archiver"]);
@@ -217,6 +230,7 @@ fn archiving_continues_after_a_crash_at_any_point() {
     let mut written = ExpectedKeys(Vec::new());
     let mut last = written.put(&first, "a", "0");
     let often = ["--full-every", "1s", "--keep", "1s"];
+
     for place in [
         "archive-full-written",
         "archive-full-named",
@@ -237,6 +251,7 @@ fn archiving_continues_after_a_crash_at_any_point() {
         let mut doomed = archive(&dir, &first, more);
         doomed.env(VARIABLE, place);
         let mut running = spawn(doomed);
+
         let mut number = 0;
         // The process must reach the crash point and die there.
         while running.is_running() {
@@ -245,12 +260,15 @@ fn archiving_continues_after_a_crash_at_any_point() {
             assert!(number < 2_000, "the crash point {place} was not reached");
         }
         assert_eq!(running.finish().unwrap().code, None, "{place}");
+
         let mut next = spawn(archive(&dir, &first, &[]));
         wait_until_archived(&mut next, last);
         assert_eq!(next.stop().unwrap().code, Some(0), "{place}");
-        let found = verify(&dir);
-        assert_eq!((&found["revision"], &found["gaps"]), (&last.into(), &json!([])), "{place}");
-        let from = found["from_revision"].as_i64().unwrap();
+
+        let report = verify(&dir);
+        assert_eq!(report["revision"], last, "{place}");
+        assert_eq!(report["gaps"], json!([]), "{place}");
+        let from = report["from_revision"].as_i64().unwrap();
         for revision in [from, (from + last) / 2, last] {
             check_restore(&dir, &new, revision, &written);
         }
@@ -269,8 +287,10 @@ fn check_full_disk(disk: &Path) {
     let first = Member::init(temp_dir.path());
     let mut written = ExpectedKeys(Vec::new());
     let one = written.put(&first, "a", "1");
+
     let mut running = spawn(archive(&dir, &first, &[]));
     wait_until_archived(&mut running, one);
+
     let filler = disk.join("filler");
     let mut dd = Command::new("dd");
     dd.args(["if=/dev/zero", "bs=4K"]).arg(format!("of={}", filler.display()));
@@ -278,13 +298,17 @@ fn check_full_disk(disk: &Path) {
     let two = written.put(&first, "a", "2");
     let failed = wait_for_event(&mut running, |event| event["event"] == "failed");
     assert!(failed["reason"].as_str().unwrap().contains("space"), "{failed}");
+
     // The cluster accepts writes while the archive's disk is full.
     let three = written.put(&first, "b", "3");
+
     fs::remove_file(&filler).unwrap();
     wait_until_archived(&mut running, three);
     assert_eq!(running.stop().unwrap().code, Some(0));
-    let found = verify(&dir);
-    assert_eq!((&found["revision"], &found["gaps"]), (&three.into(), &json!([])));
+
+    let report = verify(&dir);
+    assert_eq!(report["revision"], three);
+    assert_eq!(report["gaps"], json!([]));
     for revision in [one, two, three] {
         check_restore(&dir, &temp_dir.path().join("new"), revision, &written);
     }
@@ -299,8 +323,8 @@ fn an_archive_that_a_compromise_has_ended_is_restored_only_with_a_decision() {
     let [key, archive] = ["key", "archive"].map(|name| temp_dir.path().join(name));
     let [key, archive] = [&key, &archive].map(|path| path_str(path));
     raft_kv(&["backup", "key", key]).assert_success();
-    let words = ["backup", "archive", archive, "--key-file", key, "--every", "1s"];
-    let mut archiver = spawn(command_on(&member.data_dir, &words));
+    let args = ["backup", "archive", archive, "--key-file", key, "--every", "1s"];
+    let mut archiver = spawn(command_on(&member.data_dir, &args));
     archiver.next_json().unwrap();
     let verify = || raft_kv(&["backup", "verify", archive, "--key-file", key, "--json"]).json();
     assert!(verify()["ended"].is_null());

@@ -10,7 +10,8 @@ fn every_member_logs_a_change_with_its_author() {
     let laptop = ClientFiles::issue(&members[0], "laptop", temp_dir.path(), &["--admin"]);
     let (addr, out) = (members[0].addr.clone(), temp_dir.path().join("backdoor"));
     let revision = members[0].put("k", "v").to_string();
-    for (words, action) in [
+
+    for (args, action) in [
         (&["cert", "issue", "backdoor", "--admin", "--out", path_str(&out)][..], "cert-issue"),
         (&["token", "create", "manager"], "token-create"),
         (&["compact", &revision], "compact"),
@@ -18,7 +19,7 @@ fn every_member_logs_a_change_with_its_author() {
         (&["rollback", "to", "p"], "rollback"),
         (&["member", "rm", "three", "--force"], "member-rm-request"),
     ] {
-        laptop.cli(&addr, words).assert_success();
+        laptop.cli(&addr, args).assert_success();
         if !action.is_empty() {
             wait_until("another member logs it", || {
                 let line =

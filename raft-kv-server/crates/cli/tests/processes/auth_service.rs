@@ -86,9 +86,9 @@ async fn users_roles_and_logins() {
     let options = Some(UserAddOptions { no_password: true });
     let bob = AuthUserAddRequest { name: "bob".into(), options, ..Default::default() };
     for user in [add("root"), add("alice"), prepared, bob] {
-        let refused = service.user_add(by(&plain, user.clone())).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
-        assert!(refused.message().contains("--admin"), "{refused}");
+        let error = service.user_add(by(&plain, user.clone())).await.unwrap_err();
+        assert_eq!(error.code(), Code::PermissionDenied);
+        assert!(error.message().contains("--admin"), "{error}");
         service.user_add(by(&admin, user)).await.unwrap();
     }
     let bob = certificate(&node, IssuedFor::user("bob")).await;
@@ -101,8 +101,8 @@ async fn users_roles_and_logins() {
     }
     let nothing = AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
     for (caller, code) in [(&plain, Code::PermissionDenied), (&admin, Code::InvalidArgument)] {
-        let refused = service.role_grant_permission(by(caller, nothing.clone())).await.unwrap_err();
-        assert_eq!(refused.code(), code, "{refused}");
+        let error = service.role_grant_permission(by(caller, nothing.clone())).await.unwrap_err();
+        assert_eq!(error.code(), code, "{error}");
     }
     for (user, role) in [("root", "root"), ("alice", "r"), ("bob", "r")] {
         service.user_grant_role(by(&admin, grant_role(user, role))).await.unwrap();
@@ -157,9 +157,9 @@ async fn users_roles_and_logins() {
         .role_get(with_token(&alice, AuthRoleGetRequest { role: "r".into() }))
         .await
         .unwrap();
-    let held: Vec<_> =
+    let permissions: Vec<_> =
         held.into_inner().perm.into_iter().map(|one| (one.key.clone(), one.perm_type())).collect();
-    assert_eq!(held, [("b".into(), Write), ("k".into(), Readwrite)]);
+    assert_eq!(permissions, [("b".into(), Write), ("k".into(), Readwrite)]);
 
     let by_root = |key: &'static str| AuthRoleRevokePermissionRequest {
         role: "r".into(),
@@ -242,9 +242,6 @@ async fn a_name_that_a_manager_claims_is_no_login() {
     let history = crate::process::cli_on(node.data_dir(), &["history", "k"]).success().unwrap();
     let change: serde_json::Value = serde_json::from_str(history.lines().next().unwrap()).unwrap();
     let author = &change["author"];
-    assert_eq!(
-        (author["user"].as_str(), author["on_behalf_of"].as_str()),
-        (None, Some("root")),
-        "{history}"
-    );
+    assert_eq!(author["user"].as_str(), None, "{history}");
+    assert_eq!(author["on_behalf_of"].as_str(), Some("root"), "{history}");
 }

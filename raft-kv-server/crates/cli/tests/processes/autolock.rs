@@ -26,9 +26,9 @@ const KEY: &str = "RAFT_KV_UNLOCK_KEY";
 
 /// Runs a client command with the member's own certificate, whose key may be encrypted with
 /// `unlock`.
-fn cli(member: &Member, unlock: &str, words: &[&str]) -> CommandOutput {
+fn cli(member: &Member, unlock: &str, args: &[&str]) -> CommandOutput {
     run_until_done(|| {
-        let mut command = command_on(&member.data_dir, words);
+        let mut command = command_on(&member.data_dir, args);
         command.env(KEY, unlock);
         run(command, &[])
     })
@@ -57,8 +57,8 @@ fn wait_until_settled(member: &Member, unlock: &str) {
 }
 
 /// Repeats a command until it succeeds, and returns its result.
-fn wait_for_result(what: &str, member: &Member, unlock: &str, words: &[&str]) -> Value {
-    wait_for_success(what, || cli(member, unlock, words)).json()
+fn wait_for_result(what: &str, member: &Member, unlock: &str, args: &[&str]) -> Value {
+    wait_for_success(what, || cli(member, unlock, args)).json()
 }
 
 /// The text of a join token, which the member in `data_dir` decrypts.
@@ -117,7 +117,7 @@ fn no_secret_is_stored_unencrypted() {
     members[0].cli(&["put", "k", plain]).json();
     let created =
         ["manager", "worker"].map(|role| members[1].cli(&["token", "create", role]).json());
-    let first_tokens = created.each_ref().map(|answer| text_field(answer, "token"));
+    let first_tokens = created.each_ref().map(|response| text_field(response, "token"));
     let hash = hash_password("a password").unwrap();
     with_client(&members[2].data_dir, None, async |client| {
         let add = |name: &str| AuthChange::UserAdd {
@@ -134,10 +134,9 @@ fn no_secret_is_stored_unencrypted() {
     });
     let before = with_client(&members[0].data_dir, None, async |client| data_keys(&client).await);
     let locked = members[1].cli(&["autolock", "on"]).json();
-    assert_eq!(
-        (&locked["autolock"], &locked["settled"], &locked["data_key"]),
-        (&true.into(), &true.into(), &2.into())
-    );
+    assert_eq!(locked["autolock"], true);
+    assert_eq!(locked["settled"], true);
+    assert_eq!(locked["data_key"], 2);
     let first_key = text_field(&locked, "unlock_key");
     let rotated = wait_for_result(
         "every member is locked",
@@ -145,7 +144,8 @@ fn no_secret_is_stored_unencrypted() {
         &first_key,
         &["autolock", "rotate-key"],
     );
-    assert_eq!((&rotated["settled"], &rotated["data_key"]), (&true.into(), &3.into()));
+    assert_eq!(rotated["settled"], true);
+    assert_eq!(rotated["data_key"], 3);
     let key = text_field(&rotated, "unlock_key");
     assert_ne!(key, first_key);
     let unlock: UnlockKey = key.parse().unwrap();
@@ -237,12 +237,13 @@ fn unlock_key_is_written_to_a_private_file() {
     one.cli(&[&["autolock", "show-key"], &out[..]].concat()).assert_fails(1, &["autolock is off"]);
     assert!(!file.exists());
     let locked = one.cli(&[&["autolock", "on"], &out[..]].concat()).json();
-    assert_eq!((&locked["autolock"], &locked["unlock_key"]), (&true.into(), &Value::Null));
+    assert_eq!(locked["autolock"], true);
+    assert_eq!(locked["unlock_key"], Value::Null);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let key = fs::read_to_string(&file).unwrap();
-    let shown =
+    let output =
         wait_for_result("the key is accepted", &one, key.trim_end(), &["autolock", "show-key"]);
-    assert_eq!(shown["unlock_key"], key.trim_end());
+    assert_eq!(output["unlock_key"], key.trim_end());
     start(&one.stop(), &key).unwrap();
 }
 
@@ -277,8 +278,8 @@ fn locked_member_waits_for_its_unlock_key() {
     let unlock = ["autolock", "unlock", "--json", "--data-dir", data_dir.to_str().unwrap()];
     let other = UnlockKey::generate().to_text();
     wait_for("the member waits for its key", || {
-        let ended = raft_kv_with_input(&unlock, other.as_bytes());
-        (!ended.stderr.contains("no member is waiting")).then_some(ended)
+        let output = raft_kv_with_input(&unlock, other.as_bytes());
+        (!output.stderr.contains("no member is waiting")).then_some(output)
     })
     .assert_fails(1, &["unlock key is wrong"]);
     raft_kv_with_input(&unlock, &key.as_bytes()[..40]).assert_fails(1, &["mistyped"]);
@@ -308,6 +309,7 @@ fn offline_member_receives_rotated_keys() {
     let first = text_field(&members[0].cli(&["autolock", "on"]).json(), "unlock_key");
     // The change does not wait for the offline member.
     wait_until_settled(&members[0], &first);
+
     // The member starts once without a key, as it was stopped, and locks itself.
     let third = Member::restart(&away);
     let unlock: UnlockKey = first.parse().unwrap();
@@ -315,11 +317,13 @@ fn offline_member_receives_rotated_keys() {
         let pem = away.join("cert").join("key.pem");
         !pem.exists() && credentials_unlocked(&away, Some(&unlock)).is_ok()
     });
+
     let created = cli(&members[0], &first, &["token", "create", "manager"]).json();
     assert_eq!(
         token_text(&away, &unlock, &text_field(&created, "id")),
         text_field(&created, "token")
     );
+
     // The unlock key is rotated while the member is offline. Its old key opens the member one last
     // time.
     let away = third.stop();
@@ -328,21 +332,26 @@ fn offline_member_receives_rotated_keys() {
     watch.env(KEY, &first);
     let mut watch = spawn(watch);
     watch.next_json().unwrap();
+
     let second =
         text_field(&cli(&members[1], &first, &["autolock", "rotate-key"]).json(), "unlock_key");
     let newest: UnlockKey = second.parse().unwrap();
     wait_until_locked(&members, &newest);
+
     // A running command with the previous key can't follow the member's renewals, and says so.
     watch.next_message("unlock key is wrong").unwrap();
     drop(watch);
     wait_until_settled(&members[0], &second);
+
     start(&away, &second).unwrap_err().assert_fails(1, &["unlock key is wrong"]);
     let third = start(&away, &first).unwrap();
     wait_for("locked with the newest key", || credentials_unlocked(&away, Some(&newest)).ok());
+
     // Together with one other member it forms a quorum that can decrypt everything.
     let gone = members.remove(0).stop();
     let token = wait_for_result("a quorum of two", &third, &second, &["token", "create", "worker"]);
     assert!(text_field(&token, "token").starts_with("RAFTKV-1-"));
+
     // A member that joins now is locked from the start.
     let dir = temp_dir.path().join("four");
     let manager =
@@ -352,6 +361,7 @@ fn offline_member_receives_rotated_keys() {
     four.env(KEY, &second);
     let four = Member::start_command(four, &dir).unwrap();
     assert!(!dir.join("cert").join("key.pem").exists());
+
     let four = four.stop();
     assert!(raft_kv::certificates::is_locked(&four).unwrap());
     start(&four, &second).unwrap();
@@ -366,6 +376,7 @@ fn key_rotation_survives_killed_members() {
     let (_dir, mut members) = cluster_of(3);
     let hash = hash_password("a password").unwrap();
     let users = raft_kv::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 20;
+
     with_client(&members[0].data_dir, None, async |client| {
         for number in 0..users {
             let name = format!("user{number}");
@@ -378,18 +389,22 @@ fn key_rotation_survives_killed_members() {
             client.change_auth(change).await.unwrap();
         }
     });
+
     let created = cli(&members[0], "", &["token", "create", "manager"]).json();
     let (id, token) = (text_field(&created, "id"), text_field(&created, "token"));
     let mut keys =
         vec![text_field(&cli(&members[0], "", &["autolock", "on"]).json(), "unlock_key")];
+
     for round in 0..6 {
         let unlock: UnlockKey = keys.last().unwrap().parse().unwrap();
         wait_until_locked(&members, &unlock);
+
         // One member receives the command. Another one is killed, one step later in each round.
         let (asked, killed) = (round % 3, (round + 1 + round / 3) % 3);
         let mut rotate = command_on(&members[asked].data_dir, &["autolock", "rotate-key"]);
         rotate.env(KEY, keys.last().unwrap());
         let mut rotating = spawn(rotate);
+
         // A rotation changes the keyring file in several steps: new lock, new data key, sealing
         // with it, and removal of the old key. The member is killed after each of them.
         let keyring = || fs::read(members[killed].data_dir.join("keyring")).ok();
@@ -400,19 +415,23 @@ fn key_rotation_survives_killed_members() {
             seen = now.or(seen);
             std::thread::yield_now();
         }
+
         members[killed].running.kill();
         let rotated = rotating.next_json().ok();
         assert!(rotating.finish().unwrap().code.is_some());
+
         // If the response was lost, a member that was not killed reports the key.
         let known = keys.last().unwrap();
         let show = || wait_for_result("the key", &members[asked], known, &["autolock", "show-key"]);
         let newest = text_field(&rotated.unwrap_or_else(show), "unlock_key");
+
         let dir = members[killed].data_dir.clone();
         members[killed] = start(&dir, &newest).or_else(|_| start(&dir, known)).unwrap();
         keys.push(newest);
         let newest = keys.last().unwrap();
         wait_until_settled(&members[killed], newest);
     }
+
     let newest = keys.last().unwrap();
     let unlock: UnlockKey = newest.parse().unwrap();
     for member in &mut members {
@@ -440,31 +459,37 @@ fn files_readable_by_other_users_are_made_private() {
         ("state", 0o700),
         (".", 0o700),
     ];
+
     for (name, good) in modes {
         // As Kubernetes does when it mounts a volume with `fsGroup`.
         fs::set_permissions(data_dir.join(name), fs::Permissions::from_mode(good | 0o2060))
             .unwrap();
     }
+
     Member::restart(&data_dir).stop();
     for (name, good) in modes {
         let mode = fs::metadata(data_dir.join(name)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, good, "{name}");
     }
+
     let file = data_dir.join("keyring");
     let good = fs::read(&file).unwrap();
     // The member repairs the file from its second copy.
     fs::write(&file, b"").unwrap();
     Member::restart(&data_dir).stop();
     assert_eq!(fs::read(&file).unwrap(), good);
+
     fs::remove_file(data_dir.join("spare")).unwrap();
     for bad in [&good[..good.len() - 1], &good[..3], b""] {
         fs::write(&file, bad).unwrap();
         Member::start(&["start"], &data_dir).unwrap_err().assert_fails(1, &["keyring", "damaged"]);
     }
+
     let mut bent = good.clone();
     *bent.last_mut().unwrap() ^= 1;
     fs::write(&file, &bent).unwrap();
     Member::start(&["start"], &data_dir).unwrap_err().assert_fails(1, &["keyring", "damaged"]);
+
     fs::write(&file, &good).unwrap();
     Member::restart(&data_dir);
 }

@@ -22,9 +22,9 @@ fn verify(file: &Path, more: &[&str]) -> CommandOutput {
 }
 
 fn restore_args<'a>(file: &'a Path, dir: &'a Path, listen: &'a str) -> Vec<&'a str> {
-    let place =
+    let member_args =
         ["--name", "new", "--listen-addr", listen, "--etcd-addr", free_address().leak(), "--json"];
-    [&["backup", "restore", path_str(file), "--data-dir", path_str(dir)], &place[..]].concat()
+    [&["backup", "restore", path_str(file), "--data-dir", path_str(dir)], &member_args[..]].concat()
 }
 
 /// Fills the store with data that can't be compressed.
@@ -54,19 +54,18 @@ fn lost_cluster_is_restored_from_its_backup() {
     let kept = ClientFiles::issue(&first, "kept", temp_dir.path(), &[]);
     let old_token = first.token();
     // Any member can create a backup.
-    let made =
+    let created =
         second.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).json();
-    assert_eq!(
-        (&made["encrypted"], &made["keys"], &made["cluster"]),
-        (&true.into(), &true.into(), &first.cluster.clone().into())
-    );
-    let revision = made["revision"].as_i64().unwrap();
-    assert_eq!(made["member"], second.id.clone());
+    assert_eq!(created["encrypted"], true);
+    assert_eq!(created["keys"], true);
+    assert_eq!(created["cluster"], first.cluster);
+    let revision = created["revision"].as_i64().unwrap();
+    assert_eq!(created["member"], second.id.clone());
     first.cli(&["backup", "create", path_str(&file)]).assert_fails(1, &["--force"]);
     first.cli(&["put", "after", "it"]).assert_success();
     let mut checked = verify(&file, &["--key-file", path_str(&key)]).json();
-    checked["member"] = made["member"].clone();
-    assert_eq!(checked, made);
+    checked["member"] = created["member"].clone();
+    assert_eq!(checked, created);
     verify(&file, &[]).assert_fails(1, &["encrypted", "key"]);
     let other = temp_dir.path().join("other.key");
     raft_kv(&["backup", "key", path_str(&other)]).assert_success();
@@ -78,18 +77,17 @@ fn lost_cluster_is_restored_from_its_backup() {
     first.running.kill();
     second.running.kill();
     let (dir, listen) = (temp_dir.path().join("new"), free_address());
-    let mut words = restore_args(&file, &dir, &listen);
-    words.extend(["--key-file", path_str(&key), "--raise-revision", "1000"]);
-    let restored = raft_kv(&words).json();
-    assert_eq!(
-        (&restored["kept_root"], &restored["revision"]),
-        (&true.into(), &(revision + 1000).into())
-    );
-    raft_kv(&words).assert_fails(1, &["holds member"]);
+    let mut args = restore_args(&file, &dir, &listen);
+    args.extend(["--key-file", path_str(&key), "--raise-revision", "1000"]);
+    let restored = raft_kv(&args).json();
+    assert_eq!(restored["kept_root"], true);
+    assert_eq!(restored["revision"], revision + 1000);
+    raft_kv(&args).assert_fails(1, &["holds member"]);
     let new = Member::restart(&dir);
     assert_eq!([&restored["member"], &restored["cluster"]], [&new.id, &new.cluster]);
     assert_ne!(new.cluster, first.cluster);
-    assert_eq!((new.value("a"), new.value("b")), ("1".into(), "2".into()));
+    assert_eq!(new.value("a"), "1");
+    assert_eq!(new.value("b"), "2");
     new.cli(&["get", "after"]).assert_fails(6, &[]);
     assert_eq!(new.put("after", "that"), revision + 1001);
     // An old client still has access with its certificate.
@@ -117,26 +115,32 @@ fn backup_without_a_key_contains_no_secrets() {
     first.cli(&["put", "a", "1"]).assert_success();
     let admin = ClientFiles::issue(&first, "admin", temp_dir.path(), &["--admin"]);
     let other = ClientFiles::issue(&first, "client", temp_dir.path(), &[]);
+
     // Over the network, only an administrator can create a backup.
     let create = |client: &ClientFiles, more: &[&str]| {
         let reach = ["--endpoints", &first.addr, "--cert-dir", path_str(&client.0)];
         raft_kv(&[&["backup", "create", path_str(&file)], more, &reach].concat())
     };
+
     let key = key_in(temp_dir.path());
     create(&other, &[]).assert_fails(1, &["--admin"]);
     create(&other, &["--key-file", path_str(&key)]).assert_fails(1, &["--admin"]);
     assert!(!file.exists());
+
     create(&admin, &[]).assert_success();
-    let made = verify(&file, &[]).json();
-    assert_eq!((&made["encrypted"], &made["keys"]), (&false.into(), &false.into()));
+    let report = verify(&file, &[]).json();
+    assert_eq!(report["encrypted"], false);
+    assert_eq!(report["keys"], false);
+
     let (dir, listen) = (temp_dir.path().join("new"), free_address());
     let people: Vec<&str> =
         restore_args(&file, &dir, &listen).into_iter().filter(|word| *word != "--json").collect();
-    let said = raft_kv(&people);
-    said.assert_success();
+    let output = raft_kv(&people);
+    output.assert_success();
     for part in ["it has the state of 2", "the root is new", "its usual command line"] {
-        assert!(said.stdout.contains(part), "{said:?}");
+        assert!(output.stdout.contains(part), "{output:?}");
     }
+
     let new = Member::restart(&dir);
     assert_eq!(new.value("a"), "1");
     admin.cli(&new.addr, &["get", "a"]).assert_fails(1, &["root"]);
@@ -149,26 +153,29 @@ fn damaged_backups_are_detected() {
     fill(&first, 4);
     let key = key_in(temp_dir.path());
     let damaged_file = temp_dir.path().join("damaged_file");
+
     for more in [&[][..], &["--key-file", path_str(&key)]] {
         let file = temp_dir.path().join("backup");
         first
             .cli(&[&["backup", "create", path_str(&file), "--force"], more].concat())
             .assert_success();
-        let whole = fs::read(&file).unwrap();
-        for at in [60, whole.len() / 2, whole.len() - 1] {
-            let mut bytes = whole.clone();
+        let original = fs::read(&file).unwrap();
+
+        for at in [60, original.len() / 2, original.len() - 1] {
+            let mut bytes = original.clone();
             bytes[at] ^= 1;
-            for damaged in [&bytes[..], &whole[..at]] {
+            for damaged in [&bytes[..], &original[..at]] {
                 fs::write(&damaged_file, damaged).unwrap();
                 verify(&damaged_file, more).assert_fails(5, &["damaged at byte"]);
                 let (dir, listen) = (temp_dir.path().join("new"), free_address());
-                let words = [&restore_args(&damaged_file, &dir, &listen)[..], more].concat();
-                raft_kv(&words).assert_fails(5, &["damaged at byte"]);
+                let args = [&restore_args(&damaged_file, &dir, &listen)[..], more].concat();
+                raft_kv(&args).assert_fails(5, &["damaged at byte"]);
                 assert!(!dir.join("node").exists() && !dir.join("state").exists());
             }
         }
+
         // A complete backup followed by extra bytes.
-        fs::write(&damaged_file, [&whole[..], &[0; 512]].concat()).unwrap();
+        fs::write(&damaged_file, [&original[..], &[0; 512]].concat()).unwrap();
         verify(&damaged_file, more).assert_fails(5, &["after its end"]);
     }
 }
@@ -179,11 +186,12 @@ fn killed_backup_leaves_no_valid_file() {
     let (temp_dir, first) = one_member();
     fill(&first, 8);
     let (file, part) = (temp_dir.path().join("backup"), temp_dir.path().join("backup.part"));
-    let words = ["backup", "create", path_str(&file), "--data-dir", path_str(&first.data_dir)];
+    let args = ["backup", "create", path_str(&file), "--data-dir", path_str(&first.data_dir)];
+
     // Kills the process before the first bytes arrive, and in the middle.
     for bytes in [0, 1, 0, 300_000] {
         let _ = fs::remove_file(&part);
-        kill_when(command(&words), || fs::metadata(&part).is_ok_and(|meta| meta.len() >= bytes));
+        kill_when(command(&args), || fs::metadata(&part).is_ok_and(|meta| meta.len() >= bytes));
         if file.exists() {
             verify(&file, &[]).assert_success();
             fs::remove_file(&file).unwrap();
@@ -193,8 +201,9 @@ fn killed_backup_leaves_no_valid_file() {
             assert!([0, 1, 5].contains(&code), "{code}");
         }
     }
+
     // Neither the partial file nor the state on the member prevents the next backup.
-    wait_for_success("the member accepts another backup", || raft_kv(&words));
+    wait_for_success("the member accepts another backup", || raft_kv(&args));
     verify(&file, &[]).assert_success();
     assert!(!part.exists());
 }
@@ -208,6 +217,7 @@ fn killed_restore_can_be_repeated() {
     first
         .cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)])
         .assert_success();
+
     let points = [
         "staging.restore",
         "staging.restore/state/db-00000001/CURRENT",
@@ -220,19 +230,22 @@ fn killed_restore_can_be_repeated() {
     let mut highest = first.revision();
     for point in points {
         let (dir, listen) = (temp_dir.path().join("new"), free_address());
-        let mut words = restore_args(&file, &dir, &listen);
-        words.extend(["--key-file", path_str(&key)]);
-        kill_when(command(&words), || dir.join(point).exists());
+        let mut args = restore_args(&file, &dir, &listen);
+        args.extend(["--key-file", path_str(&key)]);
+
+        kill_when(command(&args), || dir.join(point).exists());
         if dir.join("staging.restore").exists() {
-            let ended = raft_kv(&["start", "--data-dir", path_str(&dir)]);
-            ended.assert_fails(1, &["interrupted", "raft-kv backup restore"]);
-            raft_kv(&words).assert_success();
+            let output = raft_kv(&["start", "--data-dir", path_str(&dir)]);
+            output.assert_fails(1, &["interrupted", "raft-kv backup restore"]);
+            raft_kv(&args).assert_success();
         }
+
         let new = Member::restart(&dir);
         let revision = new.revision();
         assert!(revision > highest, "killed at {point}: revision {revision} was used before");
         highest = revision;
         assert!(!dir.join("staging.restore").exists());
+
         drop(new);
         fs::remove_dir_all(&dir).unwrap();
     }

@@ -23,8 +23,8 @@ fn an_archiver_that_stops_is_reported() {
 
     // Unlike the test, the archiver is not given the unlock key.
     let unlock_key = text_field(&member.cli(&["autolock", "on"]).json(), "unlock_key");
-    let cli = |words: &[&str]| {
-        let mut command = command_on(&member.data_dir, words);
+    let cli = |args: &[&str]| {
+        let mut command = command_on(&member.data_dir, args);
         command.env("RAFT_KV_UNLOCK_KEY", &unlock_key);
         run(command, &[])
     };

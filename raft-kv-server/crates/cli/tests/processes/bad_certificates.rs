@@ -44,9 +44,9 @@ fn invalid_certificates_are_rejected() {
     let theirs = Member::init(&temp_dir.path().join("theirs"));
     let ClientFiles(foreign) =
         ClientFiles::issue(&theirs, "tester", &temp_dir.path().join("theirs"), &[]);
-    let ended = cli(&foreign, &ours.addr);
-    assert!(matches!(ended.code, Some(1 | 3)), "{ended:?}");
-    assert!(ended.stderr.contains("certificate") || ended.stderr.contains("root"), "{ended:?}");
+    let output = cli(&foreign, &ours.addr);
+    assert!(matches!(output.code, Some(1 | 3)), "{output:?}");
+    assert!(output.stderr.contains("certificate") || output.stderr.contains("root"), "{output:?}");
 
     // A key that belongs to another certificate, a file that is not a certificate, and a missing
     // file.

@@ -50,10 +50,10 @@ fn state_of_another_cluster_is_rejected() {
         fs::remove_dir_all(ours_at.join(part)).unwrap();
         fs::rename(theirs_at.join(part), ours_at.join(part)).unwrap();
     }
-    let ended = start(&[], &ours_at);
-    assert!(matches!(ended.code, Some(1 | 5)), "{ended:?}");
-    assert!(ended.stderr.contains("cluster"), "{ended:?}");
-    assert!(!ended.stderr.contains("panicked"), "{ended:?}");
+    let output = start(&[], &ours_at);
+    assert!(matches!(output.code, Some(1 | 5)), "{output:?}");
+    assert!(output.stderr.contains("cluster"), "{output:?}");
+    assert!(!output.stderr.contains("panicked"), "{output:?}");
 }
 
 #[test]
@@ -116,14 +116,14 @@ fn address_in_use_is_reported() {
     let (temp_dir, one) = one_member();
     // The first attempt leaves nothing behind that prevents a second one.
     for _ in 0..2 {
-        let ended = start(
+        let output = start(
             &["--listen-addr", &one.addr, "--etcd-addr", "127.0.0.1:0"],
             &temp_dir.path().join("two"),
         );
-        ended.assert_fails(1, &[&one.addr, "in use"]);
+        output.assert_fails(1, &[&one.addr, "in use"]);
     }
     // The data directory of a member that was never started can't be used to reach the cluster.
     let nowhere = temp_dir.path().join("nowhere");
-    let ended = raft_kv(&["get", "k", "--data-dir", nowhere.to_str().unwrap()]);
-    ended.assert_fails(1, &["nowhere"]);
+    let output = raft_kv(&["get", "k", "--data-dir", nowhere.to_str().unwrap()]);
+    output.assert_fails(1, &["nowhere"]);
 }

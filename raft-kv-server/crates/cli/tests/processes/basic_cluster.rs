@@ -11,16 +11,18 @@ use crate::process::{
 fn last_member_says_that_it_has_no_quorum() {
     let (_dir, members) = cluster_of(3);
     members[0].put("after", "the start");
+
     // Binary keys and values are returned unchanged by every member.
     let revision = members[0].cli(&["put", "--escaped", "k\\xff", "\\x00\\xfe"]).json()["revision"]
         .as_i64()
         .unwrap();
     for member in &members {
-        let answer = member.cli(&["get", "--escaped", "k\\xff"]).json();
-        assert_eq!(answer["kvs"][0]["key_base64"], "a/8=");
-        assert_eq!(answer["kvs"][0]["value_base64"], "AP4=");
-        assert_eq!(answer["kvs"][0]["mod_revision"], revision);
+        let response = member.cli(&["get", "--escaped", "k\\xff"]).json();
+        assert_eq!(response["kvs"][0]["key_base64"], "a/8=");
+        assert_eq!(response["kvs"][0]["value_base64"], "AP4=");
+        assert_eq!(response["kvs"][0]["mod_revision"], revision);
     }
+
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {
             wait_until("the last member knows no leader", || {
@@ -28,25 +30,25 @@ fn last_member_says_that_it_has_no_quorum() {
             });
             member.cli_text(&["put", "k", "v"]).assert_fails(3, &["no leader"]);
             member.cli_text(&["get", "k"]).assert_fails(3, &["no leader", "--serializable"]);
+
             // The request gets no time of its own to wait for a leader. On a busy machine, even the
             // connection can take longer than this timeout.
-            let with_timeout = |words: &[&str], code: i32, message: &str| {
-                wait_until(&format!("{words:?} ends with {code}"), || {
-                    let ended = member.cli_text(&[words, &["--timeout", "1s"]].concat());
-                    ended.code == Some(code) && ended.stderr.contains(message)
+            let with_timeout = |args: &[&str], code: i32, message: &str| {
+                wait_until(&format!("{args:?} ends with {code}"), || {
+                    let output = member.cli_text(&[args, &["--timeout", "1s"]].concat());
+                    output.code == Some(code) && output.stderr.contains(message)
                 });
             };
             with_timeout(&["put", "k", "v"], 3, "no leader");
             with_timeout(&["get", "after", "--serializable"], 0, "");
             with_timeout(&["status"], 0, "");
+
             let list = member.cli(&["member", "ls"]).json();
             let all = list["members"].as_array().unwrap();
             let responding = all.iter().filter(|member| member["responds"] == true).count();
-            assert_eq!(
-                (&list["stale"], all.len(), responding),
-                (&Value::from(true), 3, 1),
-                "{list}"
-            );
+            assert_eq!(list["stale"], Value::from(true), "{list}");
+            assert_eq!(all.len(), 3, "{list}");
+            assert_eq!(responding, 1, "{list}");
             member.cli(&["status", "health"]).assert_fails(1, &["3 members are unhealthy"]);
         }
         member.stop();
@@ -59,17 +61,18 @@ fn every_command_works_on_one_member() {
     let empty = one.revision();
     assert_eq!(one.cli(&["put", "a", "1"]).json()["revision"], empty + 1);
     one.cli_with_input(&["put", "b", "-"], b"line\n").json();
-    let answer = one.cli(&["get", "a", "z", "--limit", "1"]).json();
-    assert_eq!((answer["count"].as_i64(), answer["more"].as_bool()), (Some(2), Some(true)));
-    assert_eq!(answer["kvs"][0]["value"], "1");
+    let response = one.cli(&["get", "a", "z", "--limit", "1"]).json();
+    assert_eq!(response["count"].as_i64(), Some(2));
+    assert_eq!(response["more"].as_bool(), Some(true));
+    assert_eq!(response["kvs"][0]["value"], "1");
     assert_eq!(one.value("b"), "line\n");
     one.cli(&["get", "missing"]).assert_fails(6, &["missing", "does not exist"]);
 
     let text = b"version(\"a\") = \"1\"\n\nput a 2 --prev-kv\nget a\n\nget b\n\n";
-    let answer = one.cli_with_input(&["txn"], text).json();
-    assert_eq!(answer["succeeded"], true);
-    assert_eq!(answer["responses"][0]["put"]["prev"]["value"], "1");
-    assert_eq!(answer["responses"][1]["get"]["kvs"][0]["value"], "2");
+    let response = one.cli_with_input(&["txn"], text).json();
+    assert_eq!(response["succeeded"], true);
+    assert_eq!(response["responses"][0]["put"]["prev"]["value"], "1");
+    assert_eq!(response["responses"][1]["get"]["kvs"][0]["value"], "2");
 
     let lease = one.cli(&["lease", "grant", "600"]).json();
     let id = lease["id"].as_str().unwrap();
@@ -95,10 +98,8 @@ fn every_command_works_on_one_member() {
     let unknown = format!("{},{}", one.addr, free_address());
     one.cli(&["status", "health", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
     let version = one.cli(&["version", "--timeout", "30s"]).json();
-    assert_eq!(
-        (&version["member"], version["cluster_version"].is_u64()),
-        (&version["client"], true)
-    );
+    assert_eq!(version["member"], version["client"]);
+    assert!(version["cluster_version"].is_u64());
     assert_eq!(raft_kv(&["version", "--json"]).json()["member"], Value::Null);
     let add = one.cli(&["member", "add", "two", "--addr", "127.0.0.1:9"]).json();
     assert!(add["command"].as_str().unwrap().contains("--advertise-addr 127.0.0.1:9"), "{add}");

@@ -36,12 +36,14 @@ impl Load {
         let end = Arc::new(AtomicBool::new(false));
         let written = Arc::new(AtomicU64::new(0));
         let (mut handles, mut writers, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
+
         for number in 0..CLIENTS {
             let ClientFiles(out) =
                 ClientFiles::issue(&members[0], &format!("client-{number}"), dir, &[]);
             let mut endpoints = endpoints_of(members);
             endpoints.rotate_left(number % members.len());
             let client = Client::connect_renewing(&endpoints, &out).await.unwrap();
+
             for _ in 0..WATCHERS / CLIENTS {
                 let mut watch = client.watch(WatchRequest::prefix("load/")).await.unwrap();
                 watchers.push(tokio::spawn(async move {
@@ -67,21 +69,22 @@ impl Load {
             }
             handles.push(client);
         }
+
         // All watches exist before the first write.
         for (number, client) in handles.into_iter().enumerate() {
             let (end, written) = (end.clone(), written.clone());
             writers.push(tokio::spawn(async move {
-                let mut done = 0;
+                let mut completed = 0;
                 while !end.load(Ordering::Relaxed) {
                     client
-                        .put(format!("load/{number}"), done.to_string())
+                        .put(format!("load/{number}"), completed.to_string())
                         .await
                         .expect("no write fails");
-                    done += 1;
+                    completed += 1;
                     written.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(PAUSE).await;
                 }
-                done
+                completed
             }));
         }
         Self { end, writers, watchers, written }
@@ -120,22 +123,25 @@ async fn check_rotations(size: usize, rounds: usize) -> Duration {
     let load = Load::start(temp_dir.path(), &members).await;
     load.wait_for_writes(100).await;
     let old = read_credentials_in(&temp_dir.path().join("client-0")).unwrap();
+
     let mut longest = Duration::ZERO;
     for round in 0..rounds {
         let before = status(&members[0])["roots"].clone();
         let (member, began) = (&members[round % size], Instant::now());
         member.cli(&["ca", "rotate", "--yes"]).assert_success();
         longest = longest.max(began.elapsed());
+
         let after = status(member);
         assert_ne!(after["roots"], before, "the root has changed");
         load.wait_for_writes(40).await;
     }
+
     load.stop(&members[0]).await;
     // A certificate that was replaced more than once is rejected with instructions.
     if rounds > 1 {
-        let refused = Client::connect(std::slice::from_ref(&members[1].addr), old).await.map(drop);
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("replaced") && refused.contains("raft-kv"), "{refused}");
+        let result = Client::connect(std::slice::from_ref(&members[1].addr), old).await.map(drop);
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("replaced") && error.contains("raft-kv"), "{error}");
     }
     longest
 }
@@ -160,23 +166,27 @@ async fn rotation_does_not_wait_long_for_an_offline_member() {
     members[0].cli(&["put", "before", "x"]).json();
     let mut off = members.pop().unwrap();
     off.running.kill();
+
     members[0].cli(&["ca", "rotate", "--deadline", "5s", "--yes", "--detach"]).assert_success();
     let late = wait_for("the pending node is reported", || {
-        let answer = status(&members[0]);
-        let late = answer["pending"].as_array().cloned().unwrap_or_default();
+        let response = status(&members[0]);
+        let late = response["pending"].as_array().cloned().unwrap_or_default();
         (late.len() == 1).then(|| late[0].clone())
     });
     assert!(late.to_string().contains(&off.id), "{late}");
+
     wait_until("the rotation completes without the member", || {
         status(&members[0])["rotation"].is_null()
     });
-    // Its certificate remains valid, and it returns by itself.
+
+    // Its certificate remains valid, and it returns on its own.
     cli_on(&off.data_dir, &["get", "before", "--endpoints", &members[0].addr]).assert_success();
-    let back = Member::restart(&off.data_dir);
+    let restarted = Member::restart(&off.data_dir);
     wait_until("the member has renewed its certificate", || {
         let node = members[0].cli(&["node", "show", &off.id]).json();
         node["issuer"] == status(&members[0])["roots"][0]
     });
+
     // A command fails if the member renews after the command has read its files.
-    wait_until("the member serves", || back.cli(&["get", "before"]).code == Some(0));
+    wait_until("the member serves", || restarted.cli(&["get", "before"]).code == Some(0));
 }

@@ -34,10 +34,8 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     let last = progress.last().unwrap();
     let new = root(&members[2]);
     assert_ne!(old, new);
-    assert_eq!(
-        (last["phase"].as_str(), last["target"].as_str()),
-        (Some("settled"), Some(&new[..]))
-    );
+    assert_eq!(last["phase"].as_str(), Some("settled"));
+    assert_eq!(last["target"].as_str(), Some(&new[..]));
 
     // The renewed files contain only the new root.
     let renewed = loop {
@@ -59,7 +57,8 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     watch.finish().unwrap().assert_success();
 
     let status = members[0].cli(&["ca", "status"]).json();
-    assert_eq!((&status["phase"], &status["rotation"]), (&Value::from("stable"), &Value::Null));
+    assert_eq!(status["phase"], Value::from("stable"));
+    assert_eq!(status["rotation"], Value::Null);
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 4, "{status}");
     assert!(nodes.iter().all(|node| node["issuer"].as_str() == Some(&new[..])), "{status}");
@@ -71,8 +70,8 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     assert_eq!(shown["roots"].as_array().unwrap().len(), 1);
 
     // The client with the old files receives the reason and a command to run.
-    let ended = outdated.cli(&all, &["get", "n"]);
-    ended.assert_fails(1, &["newer certificate", "raft-kv cert"]);
+    let output = outdated.cli(&all, &["get", "n"]);
+    output.assert_fails(1, &["newer certificate", "raft-kv cert"]);
     outdated.cli(&all, &["cert", "renew"]).assert_fails(1, &["newer certificate", "raft-kv cert"]);
     renewing.stop().unwrap();
 }
@@ -118,10 +117,8 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     // After its deadline, the rotation completes without the client, which keeps its access.
     let progress = json_lines(&members[0].cli(&["ca", "rotate", "--deadline", "2s", "--yes"]));
     let last = progress.last().unwrap();
-    assert_eq!(
-        (&last["phase"], &last["excluded"]),
-        (&Value::from("settled"), &Value::Array(Vec::new()))
-    );
+    assert_eq!(last["phase"], Value::from("settled"));
+    assert_eq!(last["excluded"], Value::Array(Vec::new()));
     assert!(last["pending"].to_string().contains("sleeper"), "{last}");
     offline.cli(&all, &["get", "k"]).json();
 
@@ -130,8 +127,8 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
         .cli(&["ca", "rotate", "--stolen", "--yes"])
         .assert_fails(7, &["without sleeper", "readmit"]);
     // A member may learn of the end of the rotation slightly later than others.
-    let refused = wait_for_failure("the old root is rejected", || offline.cli(&all, &["get", "k"]));
-    refused.assert_fails(1, &["root was replaced", "raft-kv cert"]);
+    let error = wait_for_failure("the old root is rejected", || offline.cli(&all, &["get", "k"]));
+    error.assert_fails(1, &["root was replaced", "raft-kv cert"]);
     // An excluded client can't renew its certificate.
     offline.cli(&all, &["cert", "renew", "--watch"]).assert_fails(1, &["root was replaced"]);
 }

@@ -101,6 +101,7 @@ async fn a_crash_loop_raises_an_alert_although_its_tasks_are_deleted() {
     orchestrator.describe_worker(worker, "five".into(), "".into()).await.unwrap();
     let _listener = manage::<Old>(node);
     let id = orchestrator.save("web", &Old { port: 80 }).await.unwrap();
+
     let crash = async {
         while !shows(node, "web #1 keep failing: no image") {
             let task = orchestrator.create_task(Task::new(&id, 1, "")).await.unwrap();

@@ -19,31 +19,37 @@ fn objects_are_created_listed_changed_and_removed() {
     let spec = temp_dir.path().join("web.yaml");
     std::fs::write(&spec, "image: web:1\n").unwrap();
     let spec = spec.to_str().unwrap();
-    let made = member
+
+    let created = member
         .cli(&["state", "create", "service", "web", "--spec", spec, "--label", "tier=front"])
         .json();
-    assert_eq!([&made["name"], &made["spec"]], ["web", "image: web:1\n"], "{made}");
+    assert_eq!([&created["name"], &created["spec"]], ["web", "image: web:1\n"], "{created}");
     member.cli(&["state", "create", "service", "web"]).assert_fails(1, &["another service", "web"]);
+
     let listed = member.cli(&["state", "ls", "service", "--label", "tier=front"]).json();
     assert_eq!(listed["objects"].as_array().unwrap().len(), 1, "{listed}");
     assert_eq!(
         member.cli(&["state", "ls", "service", "--label", "tier=back"]).json()["objects"],
         json!([])
     );
-    let version = made["version"].as_i64().unwrap().to_string();
+
+    let version = created["version"].as_i64().unwrap().to_string();
     let changed = member.cli_with_input(
         &["state", "update", "service", "web", "--spec", "-", "--version", &version],
         b"image: web:2",
     );
     assert_eq!(changed.json()["spec"], "image: web:2");
+
     // The version is outdated, because the object was changed in the meantime.
     member
         .cli(&["state", "update", "service", "web", "--rename", "x", "--version", &version])
         .assert_fails(1, &["changed"]);
-    let id = made["id"].as_str().unwrap();
+
+    let id = created["id"].as_str().unwrap();
     assert_eq!(member.cli(&["state", "show", "service", id]).json()["name"], "web");
     member.cli(&["state", "rm", "service", "web"]).json();
     member.cli(&["state", "show", "service", "web"]).assert_fails(6, &["state ls service"]);
+
     member
         .cli(&["state", "create", "service", "web", "--label", "no value"])
         .assert_fails(2, &["NAME=VALUE"]);
@@ -53,13 +59,14 @@ fn objects_are_created_listed_changed_and_removed() {
 #[ignore = "slow"]
 fn task_and_alert_commands_follow_the_rules() {
     let (temp_dir, member) = one_member();
+
     let id = block_on(async {
         let channel = ClientFiles::issue(&member, "client", temp_dir.path(), &["--admin"])
             .channel(&[&member]);
         let task =
             TaskRecord { service: "web".into(), slot: 3, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
-        let made = TaskServiceClient::new(channel.clone())
+        let created = TaskServiceClient::new(channel.clone())
             .create_task(create)
             .await
             .unwrap()
@@ -70,26 +77,28 @@ fn task_and_alert_commands_follow_the_rules() {
         let raise =
             RaiseAlertRequest { cause, subject, text: "no node fits".into(), ..Default::default() };
         AlertServiceClient::new(channel).raise_alert(raise).await.unwrap();
-        made.id
+        created.id
     });
+
     let listed = member.cli(&["task", "ls", "--service", "web"]).json();
     let task = &listed["tasks"][0];
-    assert_eq!(
-        (task["id"].as_str(), task["state"].as_str()),
-        (Some(id.as_str()), Some("new")),
-        "{listed}"
-    );
+    assert_eq!(task["id"].as_str(), Some(id.as_str()), "{listed}");
+    assert_eq!(task["state"].as_str(), Some("new"), "{listed}");
+
     member.cli(&["task", "assign", &id, "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["task", "ls", "--service", "wbe"]).assert_fails(6, &["state ls service"]);
     assert_eq!(member.cli(&["task", "desired", &id, "shutdown"]).json()["desired"], "shutdown");
     member.cli(&["task", "desired", &id, "running"]).assert_fails(1, &[&id]);
     member.cli(&["task", "desired", &id, "walking"]).assert_fails(2, &["running"]);
     member.cli(&["task", "ls", "--worker", "2a"]).assert_fails(6, &["worker ls"]);
+
     member.cli(&["task", "rm", &id]).json();
     member.cli(&["task", "show", &id]).assert_fails(6, &["task ls"]);
+
     assert_eq!(member.cli(&["worker", "ls"]).json()["workers"], json!([]));
     member.cli(&["worker", "show", "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["worker", "rm", "2a"]).assert_fails(6, &["2a"]);
+
     assert_eq!(member.cli(&["alert", "ls"]).json()["alerts"][0]["text"], "no node fits");
     member.cli(&["alert", "end", "no-capacity", "nothing"]).assert_fails(6, &["nothing"]);
     member.cli(&["alert", "end", "no-capacity", "web"]).json();
@@ -105,6 +114,7 @@ fn info_depends_on_the_role() {
         one.cli(&["state", "create", kind, name]).json();
     }
     one.cli(&["rollback", "point", "create", "before"]).assert_success();
+
     block_on(async {
         let task =
             TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
@@ -112,22 +122,29 @@ fn info_depends_on_the_role() {
         let admin = ClientFiles::issue(&one, "client", temp_dir.path(), &["--admin"]);
         TaskServiceClient::new(admin.channel(&[&one])).create_task(create).await.unwrap();
     });
+
     let mut two = one.add_member("two", temp_dir.path());
-    let seen =
+    let status =
         wait_for("both members are voters, and the leader knows the other's progress", || {
-            let seen = one.cli(&["status"]).json();
-            let members = seen["members"].as_array()?;
+            let status = one.cli(&["status"]).json();
+            let members = status["members"].as_array()?;
             let level = |member: &&Value| member["lag"] == 0 && member["active"] == true;
             let vote = members.iter().all(|member| member["role"] == "voter");
-            let done = members.len() == 2 && vote && members.iter().filter(level).count() == 1;
-            (done && seen["objects"].is_object() && seen["points"].is_number()).then_some(seen)
+            let is_complete =
+                members.len() == 2 && vote && members.iter().filter(level).count() == 1;
+            (is_complete && status["objects"].is_object() && status["points"].is_number())
+                .then_some(status)
         });
-    assert_eq!(seen["objects"], json!({ "secret": 1, "service": 2 }), "{seen}");
-    assert_eq!((&seen["tasks"], &seen["points"]), (&json!({ "new": 1 }), &json!(1)), "{seen}");
-    assert_eq!(seen["rotation"], Value::Null, "{seen}");
-    let ends = seen["certificate_expires"].as_i64().unwrap();
-    let members = seen["members"].as_array().unwrap();
-    assert!(members.iter().any(|member| member["certificate_expires"] == ends), "{seen}");
+
+    assert_eq!(status["objects"], json!({ "secret": 1, "service": 2 }), "{status}");
+    assert_eq!(status["tasks"], json!({ "new": 1 }), "{status}");
+    assert_eq!(status["points"], json!(1), "{status}");
+    assert_eq!(status["rotation"], Value::Null, "{status}");
+
+    let ends = status["certificate_expires"].as_i64().unwrap();
+    let members = status["members"].as_array().unwrap();
+    assert!(members.iter().any(|member| member["certificate_expires"] == ends), "{status}");
+
     let text = one.cli_text(&["status"]);
     assert!(text.stdout.starts_with("healthy: 2 members, led by one\n"), "{text:?}");
     let text = one.cli_text(&["status", "--verbose"]);
@@ -142,12 +159,14 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     let before = members[0].revision();
     let missing = members.pop().unwrap();
     let (id, data_dir) = (missing.id.clone(), missing.kill());
+
     wait_until("the leader logs that the member does not respond", || {
         let mut lines = members
             .iter_mut()
             .flat_map(|one| std::iter::from_fn(move || one.running.stderr.next_line()));
         lines.any(|line| line.contains("does not respond") && line.contains(&id))
     });
+
     // Only the leader counts the alerts.
     let counted = || {
         members.iter().any(|one| one.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"))
@@ -155,6 +174,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     let listed = || {
         members[1].cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default()
     };
+
     wait_for("the missing member is reported", || {
         let alerts = listed();
         let [alert] = &alerts[..] else { return None };
@@ -162,12 +182,14 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     });
     assert_eq!(members[0].cli(&["status"]).json()["alerts"], 1);
     wait_until("the alert is counted", counted);
+
     // Whichever member is asked, and whenever.
     wait_for("all members say the same about when the alert began", || {
         let first =
             |member: &Member| member.cli(&["alert", "ls"]).json()["alerts"][0]["first"].as_u64();
         (first(&members[0])? == first(&members[1])?).then_some(())
     });
+
     let _missing = Member::restart(&data_dir);
     wait_until("the alert has ended", || listed().is_empty() && !counted());
     assert_eq!(members[0].revision(), before, "only clients create revisions");
@@ -182,8 +204,8 @@ fn leader_raises_an_alert_for_a_silent_node() {
         &["--worker-heartbeat", "1s", "--worker-down-after", "1h"],
     );
     for wrong in ["1h", "0s", "x"] {
-        let words = ["start", "--data-dir", "x", "--worker-heartbeat", wrong];
-        raft_kv(&words).assert_fails(2, &["--worker-heartbeat"]);
+        let args = ["start", "--data-dir", "x", "--worker-heartbeat", wrong];
+        raft_kv(&args).assert_fails(2, &["--worker-heartbeat"]);
     }
     let too_short = ["start", "--data-dir", "x", "--worker-down-after", "9s"];
     raft_kv(&too_short).assert_fails(2, &["worker-down-after must be at least 25s"]);
@@ -213,7 +235,7 @@ fn leader_raises_an_alert_for_a_silent_node() {
         runtime.spawn(async move { while worker.next().await.is_ok() {} })
     };
     let first = session();
-    let state = |words: &[&str]| member.cli(words).json()["workers"][0]["state"].clone();
+    let state = |args: &[&str]| member.cli(args).json()["workers"][0]["state"].clone();
     wait_until("the node is ready", || state(&["worker", "ls"]) == "ready");
     member.cli(&["worker", "down", "rack7"]).assert_fails(1, &["--availability drain"]);
     first.abort();
@@ -249,7 +271,7 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
     member
         .cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2")
         .assert_success();
-    let text = |words: &[&str]| member.cli_text(words).stdout;
+    let text = |args: &[&str]| member.cli_text(args).stdout;
 
     let all = text(&["get", "_rk/", "--prefix"]);
     assert!(all.contains(r#""spec":{"replicas":5}"#) && all.contains("(hidden)"), "{all}");
@@ -259,12 +281,12 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
         member.cli(&["get", "_rk/o/service/", "--prefix"]).json()["kvs"][0]["fields"]["name"],
         "web"
     );
-    for words in [&["history"][..], &["diff", "three"]] {
-        let shown = text(words);
-        assert!(shown.contains("replicas: 3 -> 5") && !shown.contains("_rk/oi/"), "{shown}");
+    for args in [&["history"][..], &["diff", "three"]] {
+        let output = text(args);
+        assert!(output.contains("replicas: 3 -> 5") && !output.contains("_rk/oi/"), "{output}");
     }
-    let shown = text(&["rollback", "to", "three", "--dry-run"]);
-    assert!(shown.contains(r#"{"replicas":3}"#) && !shown.contains("_rk/oi/"), "{shown}");
+    let output = text(&["rollback", "to", "three", "--dry-run"]);
+    assert!(output.contains(r#"{"replicas":3}"#) && !output.contains("_rk/oi/"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -282,7 +304,7 @@ async fn services_and_workers_are_named() {
     for (id, name) in [(1, "rack7"), (2, "twin"), (3, "twin")] {
         orchestrator.describe_worker(NodeId(id), name.into(), "".into()).await.unwrap();
     }
-    let cli = |words: &[&str]| crate::process::cli_on(cluster.node(0).data_dir(), words);
+    let cli = |args: &[&str]| crate::process::cli_on(cluster.node(0).data_dir(), args);
     cli(&["task", "assign", "t1", "twin"])
         .assert_fails(1, &["several workers", "0000000000000003"]);
     assert_eq!(cli(&["task", "assign", "t1", "rack7"]).json()["node"], "0000000000000001");
@@ -311,12 +333,15 @@ fn one_object_is_rolled_back_and_the_others_stay() {
             .json()["version"]
             .to_string()
     };
+
     let first = write("create", "web", "web:1");
     write("create", "mail", "mail:1");
     member.cli(&["state", "rollback", "service", "web"]).assert_fails(6, &["did not exist"]);
+
     write("update", "web", "web:2");
     write("update", "web", "web:3");
     write("update", "mail", "mail:2");
+
     member
         .cli(&["state", "rollback", "service", "web", "--to", "0"])
         .assert_fails(6, &["did not exist"]);

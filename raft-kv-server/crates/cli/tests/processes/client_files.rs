@@ -32,16 +32,16 @@ impl ClientFiles {
     }
 
     /// A command of this client that prints JSON.
-    pub fn command(&self, endpoints: &str, words: &[&str]) -> Command {
+    pub fn command(&self, endpoints: &str, args: &[&str]) -> Command {
         command(
-            &[words, &["--json", "--endpoints", endpoints, "--cert-dir", path_str(&self.0)]]
+            &[args, &["--json", "--endpoints", endpoints, "--cert-dir", path_str(&self.0)]]
                 .concat(),
         )
     }
 
     /// Runs a command of this client to its end.
-    pub fn cli(&self, endpoints: &str, words: &[&str]) -> CommandOutput {
-        run(self.command(endpoints, words), &[])
+    pub fn cli(&self, endpoints: &str, args: &[&str]) -> CommandOutput {
+        run(self.command(endpoints, args), &[])
     }
 
     /// A gRPC connection that can use all of these members.

@@ -85,9 +85,11 @@ impl ListenerFixture {
                 .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
                 .tuning(tuning.log_segment_bytes(1024 * 1024));
         let node = Node::create(config).await.unwrap();
+
         let authority = TestAuthority::new();
         let trust = LiveTrust::new(authority.node(1, Role::Manager)).unwrap();
         let listener = node.client_listener().unwrap();
+
         let budget =
             ResponseBudget::of(RESPONSE_BUDGET_BYTES).with_stall(Duration::from_millis(100));
         let etcd =
@@ -98,6 +100,7 @@ impl ListenerFixture {
             .trust(trust.clone())
             .open()
             .unwrap();
+
         assert_eq!(node.client_url(), format!("https://{}", listener.addr()));
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
         Self { authority, trust, listener, budget, node, temp_dir }
@@ -206,6 +209,7 @@ fn version_is_served_over_http1_and_http2() {
                 );
             }
         }
+
         assert_eq!(fixture.get("/nowhere").await.0, StatusCode::NOT_FOUND);
     });
 }
@@ -221,6 +225,7 @@ fn invalid_certificates_fail_the_handshake() {
         };
         let mut stranger = TestAuthority::new().node(7, Role::Client);
         stranger.roots = vec![ours.root.cert_der().to_vec()];
+
         fixture.trust.set_standing(|who| {
             if who.node == NodeId(66) {
                 NodeStanding::Removed
@@ -235,6 +240,7 @@ fn invalid_certificates_fail_the_handshake() {
             ("expired", Some(ours.node_at(7, Role::Client, SystemTime::now() - 100 * DAY))),
             ("removed", Some(ours.node(66, Role::Manager))),
         ];
+
         for (reason, own) in cases {
             // With TLS 1.3 a client learns of the rejection only when it reads the first response.
             if let Ok(stream) =
@@ -260,9 +266,8 @@ fn one_worker_has_only_a_few_connections() {
             open.push(fixture.connect(&worker, &["h2"]).await);
         }
 
-        let refused =
-            "raft_kv_client_handshakes_rejected_total{reason=\"too_many_connections\"} 3\n";
-        while !fixture.get("/metrics").await.1.contains(refused) {
+        let error = "raft_kv_client_handshakes_rejected_total{reason=\"too_many_connections\"} 3\n";
+        while !fixture.get("/metrics").await.1.contains(error) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
@@ -303,6 +308,7 @@ fn many_clients_can_connect_at_once() {
 fn stalled_clients_do_not_keep_others_waiting() {
     with_fixture(async |fixture| {
         let (addr, own) = (fixture.listener.addr(), fixture.client());
+
         // The beginning of a message, from many addresses.
         let hello = client_hello(&own);
         let mut stalled = Vec::new();
@@ -314,6 +320,7 @@ fn stalled_clients_do_not_keep_others_waiting() {
             stream.write_all(&hello[..11]).await.unwrap();
             stalled.push(stream);
         }
+
         let connecting = connect_tls(addr, Some(&own), &["http/1.1"]);
         let stream = tokio::time::timeout(limits::CLIENT_HANDSHAKE_TIMEOUT, connecting).await;
         let stream = stream.expect("the client gave up").unwrap();
@@ -327,6 +334,7 @@ fn stalled_clients_do_not_keep_others_waiting() {
 fn idle_connections_leave_enough_files_for_the_store() {
     const MAX_FILES: usize = 256;
     let temp_dir = tempfile::tempdir().unwrap();
+
     let mut command = Command::new("sh");
     command.args([
         "-c",
@@ -337,14 +345,17 @@ fn idle_connections_leave_enough_files_for_the_store() {
     command.args(["start", "--name", "one", "--listen-addr", &free_address()]);
     command.args(["--etcd-addr", "127.0.0.1:0"]);
     let one = Member::start_command(command, &temp_dir.path().join("one")).unwrap();
+
     let addr = one.etcd_addr().parse().unwrap();
     let own = credentials_of(&one.data_dir).unwrap().0;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let idle =
         runtime.block_on(join_all((0..MAX_FILES).map(|_| connect_tls(addr, Some(&own), &["h2"]))));
+
     // A backup flushes the state and opens the files of the copy.
     one.cli(&["put", "k", "v"]).json();
     one.cli(&["backup", "create", path_str(&temp_dir.path().join("backup"))]).assert_success();
+
     // Idle connections are closed for new clients.
     wait_until("a new client is served", || one.metrics().contains("# EOF"));
     drop(idle);
@@ -369,20 +380,20 @@ fn idle_watches_leave_room_for_short_calls_and_probes() {
         };
 
         let mut watches = Vec::new();
-        let refused = loop {
+        let rejected = loop {
             let mut send = connect().await;
             let watch = || post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
             let responses = join_all((0..100).map(|_| send.send_request(watch()))).await;
 
-            let (open, mut refused): (Vec<_>, Vec<_>) =
+            let (open, mut rejected): (Vec<_>, Vec<_>) =
                 responses.into_iter().map(Result::unwrap).partition(|it| it.status().is_success());
             watches.extend(open);
-            if let Some(response) = refused.pop() {
+            if let Some(response) = rejected.pop() {
                 break response.into_body().collect().await.unwrap().to_bytes();
             }
         };
-        let refused = String::from_utf8_lossy(&refused);
-        assert!(refused.contains("raise the setting `memory`"), "{refused}");
+        let error = String::from_utf8_lossy(&rejected);
+        assert!(error.contains("raise the setting `memory`"), "{error}");
 
         let mut send = connect().await;
         let get = send.send_request(post("/v3/kv/range", r#"{"key":"aw=="}"#)).await.unwrap();
@@ -435,7 +446,9 @@ fn health_checks_respond_like_etcd() {
         ] {
             assert_eq!(fixture.get(path).await, (StatusCode::OK, body.into()), "{path}");
         }
+
         assert_eq!(fixture.get("/livez/linearizable_read").await.0, StatusCode::NOT_FOUND);
+
         let page = fixture.get("/metrics").await.1;
         for (name, expect) in [
             ("etcd_server_has_leader", 1.0),
@@ -469,9 +482,11 @@ fn grpc_shares_the_port() {
         let mut health = HealthClient::new(channel);
         let served = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
         assert_eq!(served.status(), ServingStatus::Serving);
+
         let unknown =
             health.check(HealthCheckRequest { service: "none".into() }).await.unwrap_err();
         assert_eq!(unknown.code(), tonic::Code::NotFound);
+
         let page = fixture.get("/metrics").await.1;
         for (code, expect) in [("OK", 1.0), ("NotFound", 1.0)] {
             let name = format!(
@@ -501,6 +516,7 @@ fn connections_end_when_their_certificate_is_revoked() {
             assert!(stream.read(&mut [0; 8]).await.unwrap() > 0);
             stream
         };
+
         let (removed, stays) = (connect_as(8).await, connect_as(9).await);
         fixture.trust.set_standing(|who| {
             if who.node == NodeId(8) {
@@ -511,11 +527,13 @@ fn connections_end_when_their_certificate_is_revoked() {
         });
         read_until_closed(removed).await;
         assert_eq!(http1_get_again(stays, "/version").await, "200");
+
         // After the root was replaced, connections with certificates of the old root are closed.
         let left = connect_as(9).await;
         let other = TestAuthority::new();
         fixture.trust.swap(other.node(1, Role::Manager)).unwrap();
         read_until_closed(left).await;
+
         let page = fixture.get_as(&other.node(7, Role::Client), "/metrics").await.1;
         for reason in ["removed", "unknown_root"] {
             let name = format!("raft_kv_client_connections_closed_total{{reason=\"{reason}\"}}");
@@ -541,6 +559,7 @@ fn listener_survives_arbitrary_input() {
     with_fixture(async |fixture| {
         let runtime = tokio::runtime::Handle::current();
         let (addr, own) = (fixture.listener.addr(), fixture.client());
+
         let check = move |(preface, bytes): (u8, Vec<u8>)| {
             let head: &[u8] = match preface {
                 0 => b"",
@@ -557,11 +576,13 @@ fn listener_survives_arbitrary_input() {
             });
             Ok(())
         };
+
         let cases =
             ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() };
         let input = (0..4u8, prop::collection::vec(any::<u8>(), 0..2000));
         let all = move || TestRunner::new(cases).run(&input, check);
         tokio::task::spawn_blocking(all).await.unwrap().unwrap();
+
         assert_eq!(fixture.get("/version").await.0, StatusCode::OK);
     });
 }
@@ -584,6 +605,7 @@ fn listener_address_is_stored_changed_and_disabled() {
     let (temp_dir, one) = one_member();
     let url = one.etcd_url.clone();
     assert!(url.starts_with("https://127.0.0.1:"), "{url}");
+
     let own = ClientFiles::issue(&one, "tester", temp_dir.path(), &[]).credentials();
     let addr = one.etcd_addr().parse().unwrap();
     let version = async || {
@@ -591,20 +613,24 @@ fn listener_address_is_stored_changed_and_disabled() {
         http2_get(stream, "/version", &[]).await.unwrap().0
     };
     assert_eq!(block_on(version()), StatusCode::OK);
+
     let data_dir = one.stop();
-    let words = ["start", "--watch-progress-notify-interval", "100ms"];
-    let again = Member::start(&words, &data_dir).unwrap();
+    let args = ["start", "--watch-progress-notify-interval", "100ms"];
+    let again = Member::start(&args, &data_dir).unwrap();
     assert_eq!(again.etcd_url, url);
     assert_eq!(block_on(version()), StatusCode::OK);
+
     // The default is 10 minutes.
     let request = r#"{"key":"YQ==","progress_notify":true}"#;
     let progress =
         block_on(async { JsonWatch::open(addr, &own, request).await.next().await.unwrap() });
     assert!(progress["result"]["events"].is_null(), "{progress}");
+
     again.stop();
-    let words = ["start", "--advertise-etcd-addr", "kv.example:2379"];
-    let moved = Member::start(&words, &data_dir).unwrap();
+    let args = ["start", "--advertise-etcd-addr", "kv.example:2379"];
+    let moved = Member::start(&args, &data_dir).unwrap();
     assert_eq!(moved.etcd_url, "https://kv.example:2379");
+
     let two = moved.add_member("two", temp_dir.path());
     let response = wait_for("both members' addresses are known", || {
         let urls: BTreeSet<_> =
@@ -612,12 +638,15 @@ fn listener_address_is_stored_changed_and_disabled() {
         urls.contains(&moved.etcd_url).then_some(urls)
     });
     assert_eq!(response, [moved.etcd_url.clone(), two.etcd_url.clone()].into());
+
     moved.cli(&["member", "rm", "two", "--force"]).json();
     moved.stop();
+
     // Without an advertised address, a given one has the default again.
     let listen = url.strip_prefix("https://").unwrap();
     let again = Member::start(&["start", "--etcd-addr", listen], &data_dir).unwrap();
     assert_eq!(again.etcd_url, url);
+
     again.stop();
     let off = Member::start(&["start", "--etcd-addr", "off"], &data_dir).unwrap();
     assert_eq!(off.etcd_url, "");
@@ -632,12 +661,13 @@ fn removal_of_a_member_through_itself_is_answered() {
     for name in ["two", "three", "four"] {
         let member = one.add_member(name, temp_dir.path());
         let id = wait_for("the member is a voter", || {
-            let found = one.members().into_iter().find(|member| member["name"] == name)?;
-            (found["role"] == "voter").then(|| found["id"].as_str().unwrap().to_owned())
+            let member = one.members().into_iter().find(|member| member["name"] == name)?;
+            (member["role"] == "voter").then(|| member["id"].as_str().unwrap().to_owned())
         });
         let id = u64::from_str_radix(&id, 16).unwrap();
+
         let addr = member.etcd_addr().parse().unwrap();
-        let answer = block_on(async {
+        let response = block_on(async {
             let mut stream = connect_tls(addr, Some(&own), &["http/1.1"]).await.unwrap();
             let body = format!("{{\"ID\":\"{id}\"}}");
             let request = format!(
@@ -649,11 +679,13 @@ fn removal_of_a_member_through_itself_is_answered() {
             let _ = stream.read_to_end(&mut text).await;
             String::from_utf8_lossy(&text).into_owned()
         });
-        assert!(answer.starts_with("HTTP/1.1 200"), "{name}: {answer:?}");
-        let ended = member.running.finish().unwrap();
-        assert_ne!(ended.code, Some(0));
+
+        assert!(response.starts_with("HTTP/1.1 200"), "{name}: {response:?}");
+
+        let output = member.running.finish().unwrap();
+        assert_ne!(output.code, Some(0));
         let mut removals =
-            ended.stderr.lines().filter(|line| line.contains("\"action\":\"member-rm\""));
+            output.stderr.lines().filter(|line| line.contains("\"action\":\"member-rm\""));
         let line = removals.find(|line| line.contains("\"result\":"));
         let line: Value =
             serde_json::from_str(line.expect("the audit log shows the removal")).unwrap();
@@ -665,6 +697,7 @@ fn removal_of_a_member_through_itself_is_answered() {
         );
         assert!(begins("object", &format!("member {name} (")), "{line}");
     }
+
     one.stop();
 }
 
@@ -681,22 +714,26 @@ fn connections_of_a_revoked_root_receive_goaway() {
         let response = send.send_request(request("https://raft-kv/version", &[])).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
         drop(response.into_body().collect().await.unwrap());
+
         let new = TestAuthority::new();
         fixture.trust.swap(new.node(1, Role::Manager)).unwrap();
+
         // The server sends GOAWAY and closes the connection cleanly, because no request is in
         // progress.
         let ended =
             tokio::time::timeout(Duration::from_secs(5), connection).await.unwrap().unwrap();
         assert!(ended.is_ok(), "{ended:?}");
+
         let mut left = old;
         left.roots = vec![new.root.cert_der().to_vec()];
-        let refused = async {
+        let error = async {
             let stream = connect_tls(fixture.listener.addr(), Some(&left), &["http/1.1"])
                 .await
                 .map_err(drop)?;
             http1_get(stream, "/version", &[]).await.map_err(drop)
         };
-        assert!(refused.await.is_err());
+        assert!(error.await.is_err());
+
         assert_eq!(fixture.get_as(&new.node(7, Role::Client), "/version").await.0, StatusCode::OK);
     });
 }

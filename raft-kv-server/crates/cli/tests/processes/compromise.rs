@@ -88,12 +88,14 @@ impl Loot {
         let client =
             Client::connect(std::slice::from_ref(&through.addr), member.clone()).await.unwrap();
         let data_keys = data_keys(&client).await;
+
         let state = StateDb::open(&disk.join("state"), StateOptions::default()).unwrap();
         let root = state.view(read::trusted).unwrap().roots.remove(0);
         let key = Keyring::from_keys(data_keys.clone(), 1)
             .unwrap()
             .open("ca key", &root.key.unwrap())
             .unwrap();
+
         let join = through.join_command("rogue", &cluster_token, &["--replica"]);
         let administrator = ClientFiles(dir.join("intruder"));
         administrator.enroll(&through.addr, &cluster_token, "intruder").assert_success();
@@ -161,11 +163,13 @@ async fn reads_as_root(member: &Member, files: &ClientFiles, token: &str) -> boo
 fn backup_uses_key(member: &Member, dir: &Path, key: &DataKey) -> bool {
     let file = tempfile::tempdir_in(dir).unwrap().keep().join("backup");
     member.cli(&["backup", "create", "--allow-loss", path_str(&file)]).assert_success();
+
     let mut content = Vec::new();
     BackupReader::new(std::fs::File::open(file).unwrap(), None)
         .unwrap()
         .read_to_end(&mut content)
         .unwrap();
+
     // RocksDB compresses some of its blocks.
     let unpack = |frame: usize| {
         let mut block = Vec::new();
@@ -175,6 +179,7 @@ fn backup_uses_key(member: &Member, dir: &Path, key: &DataKey) -> bool {
             .ok()?;
         Some(block)
     };
+
     let uses_key = |bytes: &[u8]| memmem::find(bytes, &SealedSecret::head(key.id)).is_some();
     uses_key(&content)
         || memmem::find_iter(&content, ZSTD_MAGIC).filter_map(unpack).any(|block| uses_key(&block))
@@ -219,10 +224,8 @@ async fn one_command_takes_the_cluster_back() {
     first.next_json().unwrap();
     first.kill();
     let report = json_lines(&members[0].cli(&command)).pop().unwrap();
-    assert_eq!(
-        (&report["phase"], &report["remaining_passwords"]),
-        (&"done".into(), &serde_json::json!(["app"]))
-    );
+    assert_eq!(report["phase"], "done");
+    assert_eq!(report["remaining_passwords"], serde_json::json!(["app"]));
     assert!(writer.stop().await > 0);
     assert_eq!(names(&members[0].members().into()), ["one", "two"]);
     for removed in [&mut three, &mut loot.replica] {
@@ -301,8 +304,8 @@ fn the_unlock_key_is_replaced_and_an_added_voter_is_removed() {
     one.wait_for_voters(2);
     let old = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
     let file = temp_dir.path().join("unlock-key");
-    let words = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", path_str(&file)];
-    let mut command = command_on(&one.data_dir, &words);
+    let args = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", path_str(&file)];
+    let mut command = command_on(&one.data_dir, &args);
     command.env("RAFT_KV_UNLOCK_KEY", &old);
     let report = json_lines(&run(command, &[])).pop().unwrap();
     assert_eq!(names(&report["removed"]), ["rogue"]);

@@ -70,8 +70,8 @@ fn take_back(setting: &[Feature]) {
         has(Signer).then(|| CustomRoot::new(temp_dir.join("root"), &[&example("signer.sh")]));
     let options = root.as_ref().map_or(Vec::new(), |root| root.with_signer(&[]));
     if let Some(root) = &root {
-        let words = Vec::from_iter(options.iter().copied().skip(1).step_by(2));
-        fs::write(path("signer"), format!("exec {}", words.join(" "))).unwrap();
+        let args = Vec::from_iter(options.iter().copied().skip(1).step_by(2));
+        fs::write(path("signer"), format!("exec {}", args.join(" "))).unwrap();
         variables.push(("RAFT_KV_CA_CERT", root.file("chain.pem")));
         variables.push(("RAFT_KV_EXTERNAL_SIGNER", "/bin/sh".into()));
         variables.push(("RAFT_KV_EXTERNAL_SIGNER_ARG", path("signer")));
@@ -109,14 +109,14 @@ fn take_back(setting: &[Feature]) {
     if has(Autolock) {
         one.cli(&["autolock", "on", "--out", &path("old-unlock-key")]).assert_success();
     }
-    let operator = |words: &[&str]| {
-        let mut command = command_on(&one.data_dir, words);
+    let operator = |args: &[&str]| {
+        let mut command = command_on(&one.data_dir, args);
         let key =
             fs::read_to_string(path("unlock-key")).or(fs::read_to_string(path("old-unlock-key")));
         command.envs(key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key.trim())));
         command
     };
-    let cli = |words: &[&str]| run_until_done(|| run(operator(words), b"new"));
+    let cli = |args: &[&str]| run_until_done(|| run(operator(args), b"new"));
     raft_kv(&["backup", "key", &path("old-key")]).assert_success();
     let archiver = has(Archiver).then(|| {
         let mut archiver = spawn(operator(&[
@@ -149,10 +149,8 @@ fn take_back(setting: &[Feature]) {
     let compromise = std::thread::spawn(|| run(compromise, &[]));
     work(&|_| compromise.is_finished());
     let report = json_lines(&compromise.join().unwrap()).pop().unwrap();
-    assert_eq!(
-        (&report["tasks"], &report["orchestrators"]),
-        (&json!(["spy"]), &json!(["scheduler"]))
-    );
+    assert_eq!(report["tasks"], json!(["spy"]));
+    assert_eq!(report["orchestrators"], json!(["scheduler"]));
     work(&|agent| agent.manager().is_some());
     assert_ne!(stolen.cli(&one.addr, &["get", "k", "--timeout=1s"]).code, Some(0));
 

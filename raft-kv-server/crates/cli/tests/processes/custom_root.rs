@@ -25,9 +25,9 @@ impl CustomRoot {
     /// `signer` is a program with the arguments that precede the certificate and the key.
     pub fn new(dir: PathBuf, signer: &[&str]) -> Self {
         fs::create_dir_all(&dir).unwrap();
-        let made =
+        let created =
             Command::new(example("own-root.sh")).arg(&dir).output().expect("the example runs");
-        assert!(made.status.success(), "{made:?}");
+        assert!(created.status.success(), "{created:?}");
         let (cert, key) = (dir.join("signing.pem"), dir.join("signing.key"));
         let mut options = vec!["--external-signer", signer[0]];
         for word in [&signer[1..], &[path_str(&cert), path_str(&key)]].concat() {
@@ -41,9 +41,9 @@ impl CustomRoot {
         path_str(&self.dir.join(name)).to_owned()
     }
 
-    /// `words`, followed by the options that configure the signer.
-    pub fn with_signer<'a>(&'a self, words: &[&'a str]) -> Vec<&'a str> {
-        words.iter().copied().chain(self.signer_options.iter().map(String::as_str)).collect()
+    /// `args`, followed by the options that configure the signer.
+    pub fn with_signer<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
+        args.iter().copied().chain(self.signer_options.iter().map(String::as_str)).collect()
     }
 }
 

@@ -163,10 +163,10 @@ fn grpc_clients_are_sent_elsewhere() {
         worker.set_endpoints(vec![last.into(), healthy.into()]);
 
         cluster.cut_off();
-        let ended = end_of(renewals).await;
-        assert_eq!(ended.code(), Code::Unavailable);
+        let error = end_of(renewals).await;
+        assert_eq!(error.code(), Code::Unavailable);
         assert_ne!(
-            ended.message(),
+            error.message(),
             "etcdserver: no leader",
             "etcd's Go client would give up its leases"
         );
@@ -174,13 +174,13 @@ fn grpc_clients_are_sent_elsewhere() {
         while renew().await.unwrap_err().message() != "etcdserver: no leader" {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let ended = [
+        let errors = [
             locking.await.unwrap().unwrap_err(),
             campaigning.await.unwrap().unwrap_err(),
             end_of(observed).await,
             end_of(tasks.into_inner()).await,
         ];
-        assert!(ended.iter().all(|status| status.code() == Code::Unavailable), "{ended:?}");
+        assert!(errors.iter().all(|status| status.code() == Code::Unavailable), "{errors:?}");
         while worker.endpoint() != Some(healthy) {
             let _ = tokio::time::timeout(Duration::from_secs(1), worker.next()).await;
         }
@@ -204,6 +204,7 @@ fn clients_of_the_crate_continue_elsewhere() {
         let lease = client.grant_lease(LONG_TTL).await.unwrap();
         let renewer = cluster.client_of_last().await;
         let mut watch = cluster.client_of_last().await.watch_key("k").await.unwrap();
+
         let (archiver, (status, mut statuses)) =
             (cluster.client_of_last().await, watch::channel(None));
         let plan = ArchivePlan::default().every(Duration::from_millis(200));
@@ -215,6 +216,7 @@ fn clients_of_the_crate_continue_elsewhere() {
                 status.send_replace(Some(now.archived));
             }
         };
+
         let test = async {
             statuses.wait_for(Option::is_some).await.unwrap();
             cluster.cut_off();
@@ -224,6 +226,7 @@ fn clients_of_the_crate_continue_elsewhere() {
             assert_eq!(event.kv.mod_revision, revision);
             statuses.wait_for(|archived| *archived >= Some(revision)).await.unwrap();
         };
+
         tokio::select! {
             ended = archiver.archive(archive.as_path(), &plan, std::future::pending(), note) => panic!("{ended:?}"),
             () = test => {}

@@ -58,7 +58,7 @@ impl EtcdCa {
     }
 
     /// Runs `etcdctl` as kube-apiserver connects to etcd.
-    fn etcdctl(&self, addr: &str, words: &[&str]) -> CommandOutput {
+    fn etcdctl(&self, addr: &str, args: &[&str]) -> CommandOutput {
         let mut command = test_kit::etcdctl().expect("etcdctl is built");
         command.args(["--endpoints", &format!("https://{addr}"), "--command-timeout=10s"]);
         for (option, name) in
@@ -66,7 +66,7 @@ impl EtcdCa {
         {
             command.arg(option).arg(self.file(name));
         }
-        command.args(words);
+        command.args(args);
         run(command, &[])
     }
 }
@@ -90,13 +90,13 @@ fn start_alone(dir: &Path, options: &str) -> Process {
 }
 
 /// Runs `etcdctl` in `dir`.
-fn etcdctl(dir: &Path, words: &str) -> CommandOutput {
-    etcdctl_with_input(dir, words, "")
+fn etcdctl(dir: &Path, args: &str) -> CommandOutput {
+    etcdctl_with_input(dir, args, "")
 }
 
-fn etcdctl_with_input(dir: &Path, words: &str, input: &str) -> CommandOutput {
+fn etcdctl_with_input(dir: &Path, args: &str, input: &str) -> CommandOutput {
     let mut command = test_kit::etcdctl().expect("etcdctl is built");
-    command.current_dir(dir).arg("--command-timeout=10s").args(words.split_whitespace());
+    command.current_dir(dir).arg("--command-timeout=10s").args(args.split_whitespace());
     run(command, input.as_bytes())
 }
 
@@ -134,11 +134,8 @@ fn manifest_of_kubeadm_runs_a_member() {
         command.args(&manifest);
         let mut running = spawn(command);
         let serving = running.next_json().unwrap();
-        assert_eq!(
-            (&serving["event"], &serving["name"]),
-            (&"serving".into(), &"node1".into()),
-            "{serving}"
-        );
+        assert_eq!(serving["event"], "serving", "{serving}");
+        assert_eq!(serving["name"], "node1", "{serving}");
         running
     };
 
@@ -182,9 +179,8 @@ fn manifest_of_kubeadm_runs_a_member() {
 fn options_that_can_not_be_replaced_are_named() {
     let temp_dir = tempfile::tempdir().unwrap();
     let data_dir = temp_dir.path().join("data");
-    let with = |words: &[&str]| {
-        raft_kv(&[&["etcd", "--data-dir", path_str(&data_dir)][..], words].concat())
-    };
+    let with =
+        |args: &[&str]| raft_kv(&[&["etcd", "--data-dir", path_str(&data_dir)][..], args].concat());
     with(&["--wal-dir=w", "--auth-token=jwt"]).assert_fails(2, &["--wal-dir=w", "not JWTs"]);
     with(&["--unknown"]).assert_fails(2, &["etcd has no option --unknown"]);
     let version = with(&["--version"]);
@@ -208,12 +204,12 @@ fn a_common_name_is_a_user_only_with_client_cert_auth() {
          --tls-max-version=TLS1.2"
     );
     let mut running = start_alone(temp_dir.path(), &options);
-    for words in [
+    for args in [
         &["user", "add", "root:pw"][..],
         &["user", "grant-role", "root", "root"],
         &["auth", "enable"],
     ] {
-        ca.etcdctl(&addr, words).assert_success();
+        ca.etcdctl(&addr, args).assert_success();
     }
     ca.etcdctl(&addr, &["get", "k"]).assert_fails(1, &["user name is empty"]);
     ca.etcdctl(&addr, &["--user=root:pw", "get", "k"]).assert_success();
@@ -315,6 +311,7 @@ fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure() {
 fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<String> {
     let temp_dir = tempfile::tempdir().unwrap();
     symlink(certificates, temp_dir.path().join("tls")).unwrap();
+
     let start = match configuration.extension().unwrap().to_str().unwrap() {
         "yaml" => format!("exec {server} --config-file $0"),
         "env" => format!("set -a; . $0; exec {server}"),
@@ -325,6 +322,7 @@ fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<Str
     command.current_dir(temp_dir.path()).args(["--net", "sh", "-efc", &script]).arg(configuration);
     let mut running = spawn(command);
     running.next_message(READY).unwrap_or_else(|why| panic!("{}: {why}", configuration.display()));
+
     let mut list = Command::new("nsenter");
     list.args(["--net", "--target", &running.id().to_string(), "ss", "-Hltun"]);
     let listed = run(list, &[]).success().unwrap();
@@ -343,13 +341,16 @@ fn real_configurations_listen_where_etcd_does() {
         "node1",
         &["localhost", "127.0.0.1", "10.0.0.1"],
     );
+
     let etcd = test_kit::etcd("", Path::new(""), "", "", "").unwrap();
     let etcd = etcd.get_program().to_str().unwrap();
     let ours = format!("{} etcd", env!("CARGO_BIN_EXE_raft-kv"));
+
     let files = crate::process::files_below(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/configurations"),
     );
     assert_eq!(files.len(), 9);
+
     for file in files {
         let mut expect = listening(etcd, &file, certificates.path());
         // A member has one socket for the others.
@@ -383,11 +384,11 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
         format!("--initial-cluster=one={one},two={two} --initial-cluster-state=existing");
     start("two", &two, "peer", &existing).next_message("run `etcdctl member add`").unwrap();
 
-    let added = etcdctl(
+    let output = etcdctl(
         temp_dir,
         &format!("--endpoints=unix://one:1 member add two --learner --peer-urls={two} -w json"),
     );
-    let id = added.json()["member"]["ID"].as_u64().unwrap();
+    let id = output.json()["member"]["ID"].as_u64().unwrap();
     start("two", &two, "client", &existing)
         .next_message("has no name of --peer-cert-allowed-cn")
         .unwrap();

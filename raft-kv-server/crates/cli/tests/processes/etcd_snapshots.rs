@@ -80,9 +80,9 @@ impl Etcd {
     }
 }
 
-fn etcdutl(words: &[&str]) -> CommandOutput {
+fn etcdutl(args: &[&str]) -> CommandOutput {
     let mut command = test_kit::etcdutl().unwrap();
-    command.args(words);
+    command.args(args);
     run(command, &[])
 }
 
@@ -111,10 +111,10 @@ fn export(member: &Member, dir: &Path) -> PathBuf {
     member
         .cli(&["backup", "create", path_str(&backup), "--key-file", path_str(&key)])
         .assert_success();
-    let words =
+    let args =
         ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
-    raft_kv(&words).assert_success();
-    raft_kv(&words).assert_fails(1, &["exists already"]);
+    raft_kv(&args).assert_success();
+    raft_kv(&args).assert_fails(1, &["exists already"]);
     assert!(!dir.join("export.db.part.d").exists());
     // Nobody without the key can forge a backup.
     raft_kv(&["backup", "verify", path_str(&snapshot), "--key-file", path_str(&key)])
@@ -176,12 +176,12 @@ fn data_moves_from_etcd_and_back() {
     assert_eq!(status["revision"], member.revision());
     etcdutl(&["snapshot", "restore", path_str(&snapshot), "--data-dir", path_str(&path("back"))])
         .assert_success();
-    let back = Etcd::start(&path("back"), &[]);
-    check(&back.client);
+    let restored_etcd = Etcd::start(&path("back"), &[]);
+    check(&restored_etcd.client);
     // This makes etcd merge the pages that raft-kv has written.
-    back.client.text(&format!("{ROOT} del /many --prefix"));
-    back.client.text(&format!("{ROOT} compact --physical {}", member.revision() + 1));
-    assert_eq!(back.client.all()["count"], 3);
+    restored_etcd.client.text(&format!("{ROOT} del /many --prefix"));
+    restored_etcd.client.text(&format!("{ROOT} compact --physical {}", member.revision() + 1));
+    assert_eq!(restored_etcd.client.all()["count"], 3);
 }
 
 #[test]
@@ -242,8 +242,8 @@ fn a_check_beside_etcd_names_all_problems_and_changes_nothing() {
     let check = |options: &[&str]| {
         etcd.client.text(&format!("snapshot save {}", path_str(&snapshot)));
         let peer = format!("--listen-peer-urls=http://{}", free_address());
-        let words = ["etcd", "--check", path_str(&snapshot), "--data-dir", path_str(&dir), &peer];
-        let output = raft_kv(&[&words, options].concat());
+        let args = ["etcd", "--check", path_str(&snapshot), "--data-dir", path_str(&dir), &peer];
+        let output = raft_kv(&[&args, options].concat());
         assert_eq!(fs::read_dir(&temp_dir).unwrap().count(), 2, "the trial conversion is removed");
         output
     };
@@ -311,9 +311,9 @@ fn directories_of_three_members_become_one_cluster() {
     let clients = urls.each_ref().map(|url| Etcdctl(vec![format!("--endpoints={url}")]));
     let all_have = |expected: &str| {
         for client in &clients {
-            let found =
+            let output =
                 wait_for_success("it serves", || client.run("get key --print-value-only", ""));
-            assert_eq!(found.stdout.trim(), expected);
+            assert_eq!(output.stdout.trim(), expected);
         }
     };
 

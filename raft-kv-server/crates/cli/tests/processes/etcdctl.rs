@@ -19,16 +19,16 @@ impl Etcdctl {
         Self { files, url: member.etcd_url.clone() }
     }
 
-    pub fn run(&self, words: &[&str]) -> CommandOutput {
-        self.run_with_input(words, "")
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
+        self.run_with_input(args, "")
     }
 
-    pub fn run_with_input(&self, words: &[&str], input: &str) -> CommandOutput {
-        run(self.command(words), input.as_bytes())
+    pub fn run_with_input(&self, args: &[&str], input: &str) -> CommandOutput {
+        run(self.command(args), input.as_bytes())
     }
 
     /// The command with these arguments, to be run in the background.
-    pub fn command(&self, words: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = test_kit::etcdctl().expect("etcdctl is built");
         command
             .arg("--endpoints")
@@ -39,7 +39,7 @@ impl Etcdctl {
         {
             command.arg(option).arg(self.files.join(name));
         }
-        command.args(words);
+        command.args(args);
         command
     }
 }

@@ -87,20 +87,22 @@ fn cluster_with_custom_root_and_internal_key() {
     let options = ["--ca-cert", &root.file("chain.pem"), "--ca-key", &root.file("signing.key")];
     let one = Member::init_with(temp_dir.path(), &options);
     let two = one.add_member("two", temp_dir.path());
+
     one.cli(&["put", "k", "v"]).json();
     check_tls_handshake(&one, &root);
     check_tls_handshake(&two, &root);
-    let shown = status(&one).unwrap();
+
+    let status = status(&one).unwrap();
     let chain = read_custom_root(&root.dir.join("chain.pem"), None, None).unwrap();
-    assert_eq!(
-        (shown.digests.as_slice(), shown.external),
-        (&[RootDigest::of(&chain.via[0])][..], false)
-    );
+    assert_eq!(status.digests.as_slice(), &[RootDigest::of(&chain.via[0])][..]);
+    assert!(!status.external);
+
     // The intermediate expires before the root.
     let expires = certificate_validity(&chain.via[0]).unwrap().1;
-    assert_eq!(shown.expires, expires);
+    assert_eq!(status.expires, expires);
     let metric = format!("raft_kv_ca_expiry_timestamp_seconds {}\n", to_seconds(expires));
     assert!(one.metrics().contains(&metric), "no {metric}");
+
     // OpenSSL accepts the certificate chain too.
     let cert = two.data_dir.join("cert/cert.pem");
     let verified = Command::new("openssl")
@@ -138,9 +140,9 @@ fn cluster_with_external_key_changes_its_root() {
     let key = std::fs::read_to_string(root.dir.join("signing.key")).unwrap();
     let key = key.lines().nth(2).unwrap().to_owned();
     for member in [&one, &two] {
-        let found =
+        let status =
             Command::new("grep").args(["-rqa", &key, path_str(&member.data_dir)]).status().unwrap();
-        assert!(!found.success());
+        assert!(!status.success());
     }
 
     // Replaces the root by one that the cluster generates. The external signer certifies it, and
@@ -153,21 +155,21 @@ fn cluster_with_external_key_changes_its_root() {
 
     // A custom root with an external key needs a cross certificate.
     let next = read_custom_root(&root.dir.join("chain.pem"), None, None).unwrap();
-    let refused = trust(&one, rotate(Some(next))).unwrap_err();
-    assert!(refused.contains("cross certificate"), "{refused}");
+    let error = trust(&one, rotate(Some(next))).unwrap_err();
+    assert!(error.contains("cross certificate"), "{error}");
 
     // A custom root whose key is stored in the cluster: the members renew under it on their own.
     let other = custom_root(temp_dir.path(), "other");
     let (chain, key) = (other.dir.join("chain.pem"), other.dir.join("signing.key"));
-    let mine = read_custom_root(&chain, Some(&key), None).unwrap();
-    let digest = RootDigest::of(&mine.via[0]);
-    trust(&two, rotate(Some(mine.clone()))).unwrap();
+    let own_root = read_custom_root(&chain, Some(&key), None).unwrap();
+    let digest = RootDigest::of(&own_root.via[0]);
+    trust(&two, rotate(Some(own_root.clone()))).unwrap();
     wait_until_settled(&one, &two, |it| it.digests == [digest]);
     check_tls_handshake(&one, &other);
     check_tls_handshake(&two, &other);
     // The same root is rejected the second time, because it is already trusted.
-    let refused = trust(&one, rotate(Some(mine))).unwrap_err();
-    assert!(refused.contains("key"), "{refused}");
+    let error = trust(&one, rotate(Some(own_root))).unwrap_err();
+    assert!(error.contains("key"), "{error}");
     one.cli(&["put", "k", "v"]).json();
 }
 
@@ -177,12 +179,13 @@ fn invalid_roots_are_rejected() {
     let temp_dir = tempfile::tempdir().unwrap();
     let root = custom_root(temp_dir.path(), "ca");
     let file = |name: &str| root.file(name);
-    let init = |words: &[&str]| {
+    let init = |args: &[&str]| {
         cli_on(
             &temp_dir.path().join("none"),
-            &[&["start", "--listen-addr", &free_address()], words].concat(),
+            &[&["start", "--listen-addr", &free_address()], args].concat(),
         )
     };
+
     init(&["--ca-cert", &file("chain.pem")]).assert_fails(1, &["--ca-key", "--external-signer"]);
     init(&["--ca-key", &file("root.key")]).assert_fails(2, &["--ca-cert"]);
     init(&["--ca-cert", &file("chain.pem"), "--ca-key", &file("root.key")])
@@ -191,6 +194,7 @@ fn invalid_roots_are_rejected() {
         .assert_fails(1, &["not a root"]);
     init(&["--ca-cert", &file("absent.pem")]).assert_fails(1, &["absent.pem"]);
     init(&["--ca-cert", &file("root.key")]).assert_fails(1, &["also contains a private key"]);
+
     let weak = format!(
         "{}/../../../raft-kv/crates/pki/src/crypto/custom_root/roots/sha1.pem",
         env!("CARGO_MANIFEST_DIR")
@@ -198,6 +202,7 @@ fn invalid_roots_are_rejected() {
     init(&["--ca-cert", &weak, "--external-signer", "/bin/true"])
         .assert_fails(1, &["weak or unknown"]);
     init(&["--external-signer", "/bin/true"]).assert_fails(1, &["--ca-cert"]);
+
     assert!(!temp_dir.path().join("none/node").exists());
 }
 
@@ -218,6 +223,7 @@ fn faulty_signers_are_rejected() {
         for name in ["signing.pem", "signing.key"] {
             start.args(["--external-signer-arg", &keys.file(name)]);
         }
+
         run(start, &[]).assert_fails(1, &[part]);
         assert!(!data_dir.join("node").exists());
     };
@@ -225,6 +231,7 @@ fn faulty_signers_are_rejected() {
         assert!(good.contains(from), "{from}");
         good.replace(from, to)
     };
+
     check("another-issuer", &good, &stranger, "not accepted");
     check(
         "authority",
@@ -236,6 +243,7 @@ fn faulty_signers_are_rejected() {
     check("name", &bent("$(text text)", subject), &root, "subject");
     let usage = "clientAuth,serverAuth,codeSigning";
     check("role", &bent("$(text extended_key_usage)", usage), &root, "extendedKeyUsage");
+
     let names = "DNS:raft-kv,DNS:*.example";
     check("names", &bent("$(text subject_alt_names)", names), &root, "alternative name");
     let days = |days: &str| format!("-days {days} -extfile \"$work/extensions\"\n    ;;\ncross");
@@ -243,6 +251,7 @@ fn faulty_signers_are_rejected() {
     let key = "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 2>/dev/null | \
                openssl pkey -pubout >\"$work/public.pem\"; openssl x509 -new";
     check("key", &bent("openssl x509 -new", key), &root, "key differs");
+
     check("garbage", "#!/bin/sh\necho garbage\n", &root, "does not contain a PEM certificate");
     check("huge", "#!/bin/sh\nyes\n", &root, "exceeds 65536 bytes");
     check("failing", "#!/bin/sh\necho 'no, thank you' >&2\nexit 1\n", &root, "failed");
@@ -300,20 +309,20 @@ fn rotate_to_an_external_key(certifier: &str) -> Duration {
         .unwrap();
     let cross = |days: &str| {
         let path = new.dir.join(format!("cross-{days}.pem"));
-        let made = Command::new("openssl")
+        let created = Command::new("openssl")
             .args(["x509", "-req", "-in", &new.file("signing.csr"), "-CA", &cert])
             .args(["-CAkey", &key, "-sha256", "-days", days])
             .args(["-extfile", &new.file("cross.conf"), "-out", path_str(&path)])
             .output()
             .unwrap();
-        assert!(made.status.success(), "{made:?}");
+        assert!(created.status.success(), "{created:?}");
         path
     };
     let chain = new.dir.join("chain.pem");
     let read = |cross: &Path| read_custom_root(&chain, None, Some(cross)).unwrap();
     let rotate = |own| CaRequest::Rotate { new: Some(own), deadline: 5, stolen: false };
-    let refused = trust(&one, rotate(read(&cross("367")))).unwrap_err();
-    assert!(refused.contains("valid for too long"), "{refused}");
+    let error = trust(&one, rotate(read(&cross("367")))).unwrap_err();
+    assert!(error.contains("valid for too long"), "{error}");
     let cross = cross("90");
     let digest = RootDigest::of(&read(&cross).via[0]);
     let began = Instant::now();

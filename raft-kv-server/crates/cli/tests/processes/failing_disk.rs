@@ -33,20 +33,20 @@ fn member_stops_at_the_first_failed_write() {
     let value = "x".repeat(300_000);
     let mut put = |key: &str| {
         wait_for("the write succeeds, or the member has stopped", || {
-            let ended = run(command_on(&data_dir, &["put", key, "-"]), value.as_bytes());
-            (ended.code != Some(3) || !running.is_running()).then_some(ended)
+            let output = run(command_on(&data_dir, &["put", key, "-"]), value.as_bytes());
+            (output.code != Some(3) || !running.is_running()).then_some(output)
         })
     };
     let mut there = vec![("before".to_owned(), 1)];
     let failed = (0..8).map(|number| format!("key-{number}")).find_map(|key| {
-        let ended = put(&key);
-        match ended.code {
+        let output = put(&key);
+        match output.code {
             Some(0) => there.push((key, 1)),
             // The member exited before it received this request.
             Some(3) => there.push((key, 0)),
             _ => {}
         }
-        (ended.code != Some(0)).then_some(ended)
+        (output.code != Some(0)).then_some(output)
     });
     let failed = failed.expect("eight large values do not fit below the limit");
     assert!(matches!(failed.code, Some(3..=5)), "{failed:?}");

@@ -113,7 +113,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
         "--data-dir",
         &path("new"),
     ];
-    let place = [
+    let member_args = [
         "--name",
         "new",
         "--listen-addr",
@@ -122,7 +122,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
         &free_address(),
         "--json",
     ];
-    assert_eq!(raft_kv(&[&restore[..], &place].concat()).json()["closed_fences"], 1);
+    assert_eq!(raft_kv(&[&restore[..], &member_args].concat()).json()["closed_fences"], 1);
     let member = Member::restart(&temp_dir.path().join("new"));
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");

@@ -65,8 +65,9 @@ fn check_secrets(member: &Member, dir: &Path) {
 fn restore(dir: &Path, source: &str) -> Member {
     let [source, key, data_dir] = [source, "backup.key", "restored"].map(|name| dir.join(name));
     let restore = ["backup", "restore", path_str(&source), "--key-file", path_str(&key)];
-    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address()];
-    cli_on(&data_dir, &[&restore[..], &place].concat()).assert_success();
+    let member_args =
+        ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address()];
+    cli_on(&data_dir, &[&restore[..], &member_args].concat()).assert_success();
     Member::restart(&data_dir)
 }
 
@@ -74,7 +75,7 @@ fn restore(dir: &Path, source: &str) -> Member {
 fn data_directories_of_earlier_builds_are_opened() {
     check(|dir| {
         let addr = free_address();
-        let words = [
+        let args = [
             "start",
             "--listen-addr",
             &addr,
@@ -83,7 +84,7 @@ fn data_directories_of_earlier_builds_are_opened() {
             "--etcd-addr",
             &free_address(),
         ];
-        let member = Member::start(&words, &dir.join("data")).unwrap();
+        let member = Member::start(&args, &dir.join("data")).unwrap();
         assert_eq!(member.value("app/unflushed"), "logged");
         // A restore drops the history, but a restart does not.
         assert!(member.cli_text(&["diff", "first"]).success().unwrap().contains("app/changed"));

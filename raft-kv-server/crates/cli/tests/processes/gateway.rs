@@ -26,12 +26,12 @@ async fn check(
     expect: (u16, Value),
 ) {
     let fakes = FakeServices::responding(response);
-    let answer = post(&fakes, path, body).await;
+    let reply = post(&fakes, path, body).await;
     let requests = fakes.requests();
-    let reached: Vec<_> =
+    let expected_requests: Vec<_> =
         reached.into_iter().map(|(call, message)| (call.to_owned(), message)).collect();
-    assert_eq!(requests, reached, "{path} {body}");
-    assert_eq!((answer.status, answer.json()), expect, "{path} {body}");
+    assert_eq!(requests, expected_requests, "{path} {body}");
+    assert_eq!((reply.status, reply.json()), expect, "{path} {body}");
 }
 
 fn rejection(code: i32, text: &str) -> Value {
@@ -90,21 +90,23 @@ async fn every_path_maps_to_its_method() {
         ("election/leader", "leader"),
         ("election/resign", "resign"),
     ];
+
     for prefix in ["/v3", "/v3beta"] {
         for (path, call) in paths {
             for body in ["", "{}", " \n", "null", "{\"unknown\": [1, {\"a\": null}]} trailing"] {
                 let path = format!("{prefix}/{path}");
-                let reached = Some((call, json!({})));
+                let expected_request = Some((call, json!({})));
                 check(
                     &path,
                     body,
                     FakeResponse::Answer(header.clone()),
-                    reached,
+                    expected_request,
                     (200, header.clone()),
                 )
                 .await;
             }
         }
+
         for (path, call) in [("maintenance/snapshot", "snapshot"), ("election/observe", "observe")]
         {
             let response = FakeResponse::Stream(vec![Ok(header.clone())]);
@@ -117,7 +119,7 @@ async fn every_path_maps_to_its_method() {
 
 #[tokio::test]
 async fn json_is_parsed_like_etcd() {
-    let taken = [
+    let accepted_cases = [
         (
             "kv/range",
             r#"{"key":"a2V5","limit":5,"revision":"6"}"#,
@@ -167,19 +169,20 @@ async fn json_is_parsed_like_etcd() {
             json!({"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}),
         ),
     ];
-    for (path, body, message) in taken {
+
+    for (path, body, message) in accepted_cases {
         let fakes = FakeServices::responding(FakeResponse::Answer(json!({})));
-        let answer = post(&fakes, &format!("/v3/{path}"), body).await;
-        assert_eq!(answer.status, 200, "{path} {body}: {}", answer.text());
+        let response = post(&fakes, &format!("/v3/{path}"), body).await;
+        assert_eq!(response.status, 200, "{path} {body}: {}", response.text());
         assert_eq!(fakes.requests()[0].1, message, "{path} {body}");
     }
 }
 
 #[tokio::test]
 async fn invalid_json_is_rejected() {
-    let deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(200), "}]}".repeat(200));
-    let many = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(70_000));
-    let long = format!("{{\"key\":\"{}\"}}", "A".repeat(3 * 1024 * 1024));
+    let too_deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(200), "}]}".repeat(200));
+    let too_many_ops = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(70_000));
+    let oversized_key = format!("{{\"key\":\"{}\"}}", "A".repeat(3 * 1024 * 1024));
     let bodies = [
         "[]",
         "\"x\"",
@@ -209,30 +212,35 @@ async fn invalid_json_is_rejected() {
         r#"{"key":null,"limit":"x"}"#,
         &format!(r#"{{"sort_order":"{}"}}"#, "é".repeat(4000)),
     ];
+
     for body in bodies {
         let fakes = FakeServices::responding(FakeResponse::Answer(json!({})));
-        let answer = post(&fakes, "/v3/kv/range", body).await;
-        let json = answer.json();
-        assert_eq!((answer.status, &json["code"]), (400, &json!(3)), "{body}: {json}");
+        let response = post(&fakes, "/v3/kv/range", body).await;
+        let json = response.json();
+        assert_eq!(response.status, 400, "{body}: {json}");
+        assert_eq!(json["code"], json!(3), "{body}: {json}");
         assert_eq!(json["error"], json["message"]);
         assert!(json["error"].as_str().is_some_and(|text| (1..4096).contains(&text.len())));
         assert_eq!(fakes.requests(), [], "{body}");
     }
+
     let too_large = rejection(3, "etcdserver: request is too large");
-    for body in [&many, &long] {
+    for body in [&too_many_ops, &oversized_key] {
         check("/v3/kv/txn", body, FakeResponse::Answer(json!({})), None, (400, too_large.clone()))
             .await;
     }
+
     for body in [
-        deep.as_str(),
+        too_deep.as_str(),
         r#"{"success":[null]}"#,
         r#"{"success":{"0":1}}"#,
         r#"{"success":[{"request_range":"x"}]}"#,
     ] {
-        let answer =
+        let response =
             post(&FakeServices::responding(FakeResponse::Answer(json!({}))), "/v3/kv/txn", body)
                 .await;
-        assert_eq!((answer.status, &answer.json()["code"]), (400, &json!(3)));
+        assert_eq!(response.status, 400);
+        assert_eq!(&response.json()["code"], &json!(3));
     }
 }
 
@@ -256,36 +264,39 @@ async fn grpc_codes_map_to_http_status() {
         (Code::DataLoss, 500),
         (Code::Unauthenticated, 401),
     ];
+
     for (code, http) in codes {
         let status = Status::new(code, "etcdserver: \"so\"");
         let response = FakeResponse::Refuse(status.clone());
         let expect = (http, rejection(code as i32, "etcdserver: \"so\""));
         check("/v3/kv/put", "{}", response, Some(("put", json!({}))), expect).await;
+
         for response in
             [FakeResponse::Refuse(status.clone()), FakeResponse::Stream(vec![Err(status.clone())])]
         {
-            let answer =
+            let reply =
                 post(&FakeServices::responding(response), "/v3/maintenance/snapshot", "{}").await;
-            let error = &answer.json()["error"];
-            assert_eq!((answer.status, &error["code"]), (http, &json!(code as i32)));
+            let error = &reply.json()["error"];
+            assert_eq!(reply.status, http);
+            assert_eq!(error["code"], json!(code as i32));
             assert_eq!(error["grpc_code"], error["code"]);
-            assert_eq!(
-                (&error["http_code"], &error["message"]),
-                (&json!(http), &json!("etcdserver: \"so\""))
-            );
+            assert_eq!(error["http_code"], json!(http));
+            assert_eq!(error["message"], json!("etcdserver: \"so\""));
         }
     }
+
     let broken = Status::unavailable("etcdserver: no leader");
     let response = FakeResponse::Stream(vec![Ok(json!({"remaining_bytes":"1"})), Err(broken)]);
-    let answer = post(&FakeServices::responding(response), "/v3/maintenance/snapshot", "{}").await;
+    let reply = post(&FakeServices::responding(response), "/v3/maintenance/snapshot", "{}").await;
     let error = r#"{"error":{"code":14,"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","http_status":"Service Unavailable"}}"#;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.text(), format!("{{\"result\":{{\"remaining_bytes\":\"1\"}}}}\n{error}"));
+    assert_eq!(reply.status, 200);
+    assert_eq!(reply.text(), format!("{{\"result\":{{\"remaining_bytes\":\"1\"}}}}\n{error}"));
 }
 
 #[tokio::test]
 async fn unknown_paths_and_methods_are_rejected() {
     let fakes = FakeServices::responding(FakeResponse::Answer(json!({})));
+
     for path in [
         "/v3/kv/nothing",
         "/v3/",
@@ -294,19 +305,22 @@ async fn unknown_paths_and_methods_are_rejected() {
         "/v3beta/x",
         "/v3/kv/lease/grant",
     ] {
-        let answer = post(&fakes, path, "{}").await;
-        assert_eq!((answer.status, answer.json()), (404, rejection(5, "Not Found")), "{path}");
+        let response = post(&fakes, path, "{}").await;
+        assert_eq!(response.status, 404, "{path}");
+        assert_eq!(response.json(), rejection(5, "Not Found"), "{path}");
     }
+
     for method in ["GET", "PUT", "DELETE"] {
         let request = http::Request::builder()
             .method(method)
             .uri("/v3/kv/range")
             .body(Body::empty())
             .unwrap();
-        let answer = send_request(&fakes, request).await;
+        let response = send_request(&fakes, request).await;
         let expect = (501, rejection(12, "Method Not Allowed"));
-        assert_eq!((answer.status, answer.json()), expect, "{method}");
+        assert_eq!((response.status, response.json()), expect, "{method}");
     }
+
     assert_eq!(fakes.requests(), []);
 }
 
@@ -323,28 +337,26 @@ async fn metadata_and_certificate_reach_the_service() {
             .extension(ClientCertificate::new(identity, Default::default()))
             .body(Body::from("{}"))
             .unwrap();
+
         send_request(&fakes, request).await;
         let metadata = fakes.metadata_received();
         assert_eq!(metadata["authorization"], "token.1", "{path}");
-        assert_eq!(
-            (metadata["hasleader"].as_str(), metadata.get("token")),
-            ("true", None),
-            "{path}"
-        );
+        assert_eq!(metadata["hasleader"].as_str(), "true", "{path}");
+        assert_eq!(metadata.get("token"), None, "{path}");
         assert_eq!(metadata["certificate"], "77", "{path}");
     }
-    let late = FakeServices::responding(FakeResponse::Never);
+    let unresponsive = FakeServices::responding(FakeResponse::Never);
     let request = post("/v3/kv/range").header("Grpc-Timeout", "1m").body(Body::from("{}")).unwrap();
-    let answer = send_request(&late, request).await;
-    assert_eq!((answer.status, answer.json()), (504, rejection(4, "context deadline exceeded")));
+    let response = send_request(&unresponsive, request).await;
+    assert_eq!(response.status, 504);
+    assert_eq!(response.json(), rejection(4, "context deadline exceeded"));
+
     for wrong in ["bad", "", "1", "999999999S", "-1S"] {
         let request =
             post("/v3/kv/range").header("Grpc-Timeout", wrong).body(Body::from("{}")).unwrap();
-        let answer = send_request(&late, request).await;
-        assert_eq!(
-            (answer.status, answer.json()),
-            (400, rejection(3, &format!("invalid grpc-timeout: {wrong}")))
-        );
+        let response = send_request(&unresponsive, request).await;
+        assert_eq!(response.status, 400);
+        assert_eq!(response.json(), rejection(3, &format!("invalid grpc-timeout: {wrong}")));
     }
 }
 
@@ -360,14 +372,17 @@ async fn bidirectional_streams_are_split_into_messages() {
         (vec![], vec![]),
         (vec![" "], vec![]),
     ];
+
     for (body, ids) in cases {
         let fakes = FakeServices::responding(FakeResponse::Echo);
         let request = http::Request::post("/v3/lease/keepalive").body(chunked_body(&body)).unwrap();
-        let answer = send_request(&fakes, request).await;
+        let response = send_request(&fakes, request).await;
         let lines: String =
             ids.iter().map(|id| format!("{{\"result\":{{\"ID\":\"{id}\"}}}}\n")).collect();
-        assert_eq!((answer.status, answer.text()), (200, lines), "{body:?}");
+        assert_eq!(response.status, 200, "{body:?}");
+        assert_eq!(response.text(), lines, "{body:?}");
     }
+
     for (path, body) in [
         ("lease/keepalive", "garbage"),
         ("lease/keepalive", r#"{"ID":"x"}"#),
@@ -375,16 +390,16 @@ async fn bidirectional_streams_are_split_into_messages() {
         ("watch", "{"),
     ] {
         let fakes = FakeServices::responding(FakeResponse::Echo);
-        let answer = post(&fakes, &format!("/v3/{path}"), body).await;
-        assert_eq!((answer.status, &answer.json()["code"]), (400, &json!(3)), "{path} {body}");
+        let response = post(&fakes, &format!("/v3/{path}"), body).await;
+        assert_eq!(response.status, 400, "{path} {body}");
+        assert_eq!(&response.json()["code"], &json!(3), "{path} {body}");
         assert_eq!(fakes.requests(), []);
     }
+
     let endless = format!("{{\"x\":\"{}", "A".repeat(4 * 1024 * 1024));
-    let answer = post(&FakeServices::responding(FakeResponse::Echo), "/v3/watch", &endless).await;
-    assert_eq!(
-        (answer.status, answer.json()),
-        (400, rejection(3, "etcdserver: request is too large"))
-    );
+    let response = post(&FakeServices::responding(FakeResponse::Echo), "/v3/watch", &endless).await;
+    assert_eq!(response.status, 400);
+    assert_eq!(response.json(), rejection(3, "etcdserver: request is too large"));
 }
 
 #[tokio::test]
@@ -398,6 +413,7 @@ async fn watch_ends_with_its_client() {
         .unwrap();
     let response = gateway_fixtures::call_gateway(&fakes, request).await;
     assert_eq!(response.headers()["content-type"], "application/json");
+
     let mut body = response.into_body();
     for id in ["7", "8"] {
         // Each event arrives in its own frame, without a wait for the next one.
@@ -407,6 +423,7 @@ async fn watch_ends_with_its_client() {
         let data = frame.expect("open").expect("whole").into_data().expect("no trailers");
         assert_eq!(data, format!("{{\"result\":{{\"watch_id\":\"{id}\"}}}}\n"));
     }
+
     assert!(!fakes.is_stream_closed(), "the watch ended with its request");
     drop(body);
     tokio::time::timeout(Duration::from_secs(10), fakes.wait_until_closed())
@@ -446,11 +463,13 @@ fn without_old_fields(mut line: Value) -> Value {
 async fn responses_equal_those_of_etcd() {
     let etcd = RealEtcd::start().await;
     let mut compared = 0;
+
     for (path, body) in gateway_fixtures::requests() {
         let theirs = etcd.post(&path, body).await;
         let response = FakeResponse::from_etcd(&theirs);
         let fakes = FakeServices::responding(response);
         let ours = post(&fakes, &path, body).await;
+
         assert_eq!(
             ours.status,
             theirs.status,
@@ -469,5 +488,6 @@ async fn responses_equal_those_of_etcd() {
         }
         compared += 1;
     }
+
     assert!(compared > 90, "only {compared} requests were compared");
 }

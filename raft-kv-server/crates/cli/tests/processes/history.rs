@@ -12,8 +12,8 @@ use crate::process::{
 };
 
 /// The changes that `history` lists, without its last line.
-fn history(member: &Member, words: &[&str]) -> Vec<Value> {
-    let mut changes = json_lines(&member.cli(&[&["history"], words].concat()));
+fn history(member: &Member, args: &[&str]) -> Vec<Value> {
+    let mut changes = json_lines(&member.cli(&[&["history"], args].concat()));
     changes.pop();
     changes
 }
@@ -28,7 +28,7 @@ fn a_bad_change_is_found_and_undone() {
     let (temp_dir, members) = cluster_of(2);
     let (one, two) = (&members[0], &members[1]);
     let deploy = ClientFiles::issue(one, "deploy", temp_dir.path(), &[]);
-    let as_deploy = |words: &[&str]| deploy.cli(&two.addr, words);
+    let as_deploy = |args: &[&str]| deploy.cli(&two.addr, args);
     let good = revision(&one.cli(&["put", "app/web", r#"{"image":"v1","replicas":3}"#]));
     one.cli(&["put", "app/db", "on"]).json();
     let bad = revision(&as_deploy(&[
@@ -51,13 +51,13 @@ fn a_bad_change_is_found_and_undone() {
         ["client", "deploy", "ticket 7"]
     );
     assert_ne!(author["member"], changes[1]["author"]["member"]);
-    let shown = two.cli_text(&["history", "app/web"]).stdout;
+    let output = two.cli_text(&["history", "app/web"]).stdout;
     for part in [
         "by client deploy (",
         "): ticket 7\n  ~ app/web\n      .replicas: 3 -> 0\n",
         "by member one\n",
     ] {
-        assert!(shown.contains(part), "{shown}");
+        assert!(output.contains(part), "{output}");
     }
     assert_eq!(history(one, &["--prefix", "app/", "--by", "deploy", "--since", "1h"]).len(), 2);
     assert_eq!(history(one, &["--since", "2999-01-01"]).len(), 0);
@@ -92,7 +92,7 @@ fn a_bad_change_is_found_and_undone() {
     one.cli_text(&["undo", &bad]).assert_fails(1, &["-> newer", "by client deploy", "--force"]);
     assert_eq!(one.cli(&["undo", &bad, "--force"]).json()["keys"], 1);
 
-    for (words, code, part) in [
+    for (args, code, part) in [
         (&["undo", "app/web"][..], 2, "KEY@1207"),
         (&["undo", "999"], 1, "does not exist yet"),
         (&["undo", &format!("other@{bad}")], 6, "no change of these keys"),
@@ -100,7 +100,7 @@ fn a_bad_change_is_found_and_undone() {
         (&["history", "--page", "00"], 1, "page"),
         (&["put", "k", "v", "--reason", &"x".repeat(257)], 1, "reason"),
     ] {
-        one.cli(words).assert_fails(code, &[part]);
+        one.cli(args).assert_fails(code, &[part]);
     }
 }
 
@@ -151,15 +151,18 @@ fn the_gateway_records_reasons_and_undoes() {
             body.len()
         );
         stream.write_all(request.as_bytes()).unwrap();
+
         let mut response = String::new();
         // The server may close the connection without ending TLS.
         let _ = stream.read_to_string(&mut response);
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().to_owned(), serde_json::from_str::<Value>(body).unwrap())
     };
+
     for value in ["MQ==", "Mg==", "Mw=="] {
         post("kv/put", json!({ "key": "aw==", "value": value }));
     }
+
     let (_, listed) = post("raftkv/history/changes", json!({ "key": "aw==", "limit": 1 }));
     let change = &listed["changes"][0];
     assert_eq!(
@@ -167,8 +170,10 @@ fn the_gateway_records_reasons_and_undoes() {
         ["größer", "Mg=="],
         "{listed}"
     );
+
     let (_, differences) = post("raftkv/history/diff", json!({ "from": { "revision": 2 } }));
     assert_eq!(differences["changes"][0]["old"]["value"], "MQ==", "{differences}");
+
     assert_eq!(
         post("raftkv/history/undo/preview", json!({ "revision": 3 })).1["conflicting_keys"],
         "1"

@@ -62,18 +62,21 @@ impl HostileWorkerFixture {
         let first = FirstMember::new(SessionSettings::default()).await;
         let (own, id) = first.worker("hostile").await;
         let (_, other) = first.worker("victim-of-it").await;
+
         let orch = &first.orch;
         orch.create_task(task("mine", id)).await.unwrap();
         orch.create_task(task("theirs", other)).await.unwrap();
         orch.describe_worker(other, "victim-of-it".into(), Bytes::from_static(b"kept"))
             .await
             .unwrap();
+
         let client = first.node.client();
         client.put_with(PutRequest::new("user/key", "user-value")).await.unwrap();
         client
             .create_token(Role::Manager, IssuedFor::Anyone, "new-manager", None, None)
             .await
             .unwrap();
+
         let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
         let description = raft_kv::orchestration::WorkerDescription::new("victim-of-it", "kept");
         let token = dispatcher
@@ -132,10 +135,9 @@ impl HostileWorkerFixture {
     /// Values that belong to another worker or to a user.
     fn secrets_of_other_users(&self) -> Vec<Vec<u8>> {
         let other = self.other;
-        let words = ["theirs", "victim-of-it", "user/key", "user-value", "new-manager"];
+        let args = ["theirs", "victim-of-it", "user/key", "user-value", "new-manager"];
         let ids = [other.to_string(), other.0.to_string()];
-        words
-            .iter()
+        args.iter()
             .map(|word| word.as_bytes().to_vec())
             .chain(ids.map(String::into_bytes))
             .collect()
@@ -183,9 +185,11 @@ async fn send_raw(
         request = request.header("content-type", content);
     }
     let request = request.body(tonic::body::Body::new(Full::new(Bytes::from(body)))).unwrap();
+
     let ready = with_deadline(path, channel.ready()).await.unwrap();
     let response = with_deadline(path, ready.call(request)).await.unwrap();
     let (head, body) = response.into_parts();
+
     let mut received = format!("{}\n", head.status.as_u16()).into_bytes();
     let mut note = |headers: &http::HeaderMap| {
         for (name, value) in headers.iter().filter(|(name, _)| *name != http::header::DATE) {
@@ -195,6 +199,7 @@ async fn send_raw(
         }
     };
     note(&head.headers);
+
     // The stream was reset, so there is no further data.
     let Ok(all) = with_deadline(path, body.collect()).await else { return received };
     if let Some(trailers) = all.trailers() {
@@ -243,6 +248,7 @@ async fn handshakes_reveal_no_names_of_members() {
         .advertise_client_addr("entry-one.internal:2379".to_owned());
     let node = Node::create(config).await.unwrap();
     let listener = ClientListener::open(&node).unwrap();
+
     let token = node.client().join_token(Role::Worker).await.unwrap();
     let own =
         raft_kv_worker::certificate::enroll(&token, &[listener.addr().to_string()], "hostile")
@@ -250,17 +256,21 @@ async fn handshakes_reveal_no_names_of_members() {
             .unwrap();
     let (own, tcp) = (PresentedCertificate::from(&own), listener.addr());
     let secrets = ["first-member", "peer-one", "entry-one"].map(|name| name.as_bytes().to_vec());
+
     for host in ["raft-kv", "127.0.0.1", "unknown.internal"] {
-        let shown = with_deadline(host, connections::listener_certificates(tcp, &own, host)).await;
-        assert_no_secrets(host, &shown, &secrets);
+        let certificates =
+            with_deadline(host, connections::listener_certificates(tcp, &own, host)).await;
+        assert_no_secrets(host, &certificates, &secrets);
     }
     for purpose in ConnectionPurpose::ALL {
-        let shown =
+        let certificates =
             with_deadline("QUIC", connections::quic_certificates(listen, &own, purpose)).await;
-        assert_no_secrets(&format!("{purpose:?}"), &shown, &secrets);
+        assert_no_secrets(&format!("{purpose:?}"), &certificates, &secrets);
     }
-    let known = connections::listener_certificates(tcp, &own, "entry-one.internal").await;
-    assert!(known.windows(9).any(|part| part == b"entry-one"), "the search finds names");
+
+    let certificates = connections::listener_certificates(tcp, &own, "entry-one.internal").await;
+    assert!(certificates.windows(9).any(|part| part == b"entry-one"), "the search finds names");
+
     listener.close().await;
     node.shutdown().await.unwrap();
 }
@@ -358,12 +368,14 @@ async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bo
     let (more, rest) = mpsc::channel(2);
     more.send(sent).await.unwrap();
     let mut more = Some(more).filter(|_| stays);
+
     let body =
         ReceiverStream::new(rest).map(|sent| Ok::<_, Infallible>(Frame::data(Bytes::from(sent))));
     let request = http::Request::post(WORKER_SESSION).header("content-type", "application/grpc");
     let request = request.body(tonic::body::Body::new(StreamBody::new(body))).unwrap();
     let ready = with_deadline(what, channel.ready()).await.unwrap();
     let response = with_deadline(what, ready.call(request)).await.unwrap();
+
     let mut received = format!("{:?}", response.headers()).into_bytes();
     let (mut body, mut data) = (response.into_body(), Vec::new());
     // The stream was reset, so there is no further data.
@@ -380,6 +392,7 @@ async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bo
             let _ = more.send(encode_message(WorkerMessage::Open(OpenSession::default()))).await;
         }
     }
+
     received.extend_from_slice(&data);
     received
 }
@@ -408,10 +421,12 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         |statuses| encode_message(WorkerMessage::Report(WorkerReport { number: 1, statuses }));
     let opened = || open(Bytes::new());
     let then = |more: Vec<u8>| [opened(), more].concat();
+
     let mut forged = fixture.token.to_vec();
     forged[20] ^= 1;
     let ids = ["theirs", "nobodys", "", "%2F", "../t/theirs", "theirs/", "t\0h", "_rk/t/theirs"];
     let states = [0, 64, 192, 800, 832, 1, -1];
+
     let mut all = vec![
         ("another's token", open(fixture.token.clone())),
         ("a forged token", open(forged.into())),
@@ -451,17 +466,23 @@ async fn worker_sessions_reveal_nothing_of_others() {
     let before = fixture.stored_by_others().await;
     let (secrets, mut channel) = (fixture.secrets(), fixture.channel().await);
     let mut served = 0;
+
     for (what, sent) in session_cases(&fixture) {
         let cut = ["nothing", "a frame without an end"].contains(&what);
         let received = run_session(&mut channel, what, sent, !cut).await;
         assert_no_secrets(what, &received, &secrets);
         served += usize::from(received.windows(12).any(|part| part == b"spec-of-mine"));
     }
+
     assert!(served > 5, "{served} sessions received their own tasks");
     assert_eq!(fixture.stored_by_others().await, before, "data of others was changed");
+
     let stored = fixture.first.orch.task("theirs").await.unwrap().unwrap();
-    assert_eq!((stored.status.state, stored.node), (TaskState::Assigned, Some(fixture.other)));
+    assert_eq!(stored.status.state, TaskState::Assigned);
+    assert_eq!(stored.node, Some(fixture.other));
     let record = fixture.first.orch.worker(fixture.other).await.unwrap().unwrap();
-    assert_eq!((record.name.as_str(), record.description.as_ref()), ("victim-of-it", &b"kept"[..]));
+    assert_eq!(record.name.as_str(), "victim-of-it");
+    assert_eq!(record.description.as_ref(), &b"kept"[..]);
+
     fixture.first.end().await;
 }

@@ -15,6 +15,7 @@ fn invalid_datagrams() -> Vec<Vec<u8>> {
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 56) as u8
     };
+
     let mut all = vec![vec![], b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0; 1200], vec![0xff; 1472]];
     for size in [1, 7, 20, 100, 1200, 1400] {
         for _ in 0..50 {
@@ -55,10 +56,12 @@ fn member_ignores_invalid_datagrams() {
 fn client_reports_invalid_datagrams_as_no_response() {
     let (temp_dir, one) = one_member();
     let files = ClientFiles::issue(&one, "tester", temp_dir.path(), &[]);
+
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let place = socket.local_addr().unwrap().to_string();
+    let address = socket.local_addr().unwrap().to_string();
     socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
+
     let sender = std::thread::spawn(move || {
         let mut buffer = [0; 2048];
         // Runs until the test drops its end of the channel.
@@ -70,8 +73,9 @@ fn client_reports_invalid_datagrams_as_no_response() {
             }
         }
     });
-    let ended = files.cli(&place, &["get", "k"]);
+
+    let output = files.cli(&address, &["get", "k"]);
     drop(stop);
     sender.join().unwrap();
-    ended.assert_fails(3, &["not_done"]);
+    output.assert_fails(3, &["not_done"]);
 }

@@ -53,26 +53,33 @@ async fn large_responses_are_one_message() {
     let node = member(temp_dir.path()).await;
     let mut client = KvClient::new(router(&node)).max_decoding_message_size(usize::MAX);
     let mut check = async |request: RangeRequest, keys: usize, more: bool| {
-        let found = client.range(request).await.unwrap().into_inner();
-        assert_eq!((found.kvs.len(), found.more, found.count), (keys, more, KEYS as i64));
-        for (at, kv) in found.kvs.iter().enumerate() {
+        let response = client.range(request).await.unwrap().into_inner();
+        assert_eq!(response.kvs.len(), keys);
+        assert_eq!(response.more, more);
+        assert_eq!(response.count, KEYS as i64);
+        for (at, kv) in response.kvs.iter().enumerate() {
             assert!(
                 kv.key == key(at) && kv.value == value(at),
                 "{:?} has its original value",
                 kv.key
             );
-            assert_eq!((kv.create_revision, kv.version), (at as i64 + 2, 1));
+            assert_eq!(kv.create_revision, at as i64 + 2);
+            assert_eq!(kv.version, 1);
         }
-        found.header.unwrap()
+        response.header.unwrap()
     };
+
     let header = check(all(), KEYS, false).await;
-    assert_eq!((header.revision, header.member_id), (KEYS as i64 + 1, node.id().0));
+    assert_eq!(header.revision, KEYS as i64 + 1);
+    assert_eq!(header.member_id, node.id().0);
     check(RangeRequest { limit: 80, ..all() }, 80, true).await;
     check(RangeRequest { serializable: true, ..all() }, KEYS, false).await;
+
     // Reads an older revision after one key has changed.
     node.client().put(key(3), "x").await.unwrap();
     let header = check(RangeRequest { revision: KEYS as i64 + 1, ..all() }, KEYS, false).await;
     assert_eq!(header.revision, KEYS as i64 + 2);
+
     let sorted = RangeRequest {
         sort_order: SortOrder::Descend as i32,
         sort_target: SortTarget::Mod as i32,

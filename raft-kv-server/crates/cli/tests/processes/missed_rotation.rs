@@ -35,14 +35,14 @@ impl OfflineNode {
         files.enroll(addr_for(member, role), &token, name).assert_success();
         let id = wait_for("the node is listed", || {
             let nodes = member.cli(&["node", "ls"]).json();
-            let found = nodes["nodes"].as_array()?.iter().find(|node| node["name"] == name)?;
-            Some(text_field(found, "id"))
+            let node = nodes["nodes"].as_array()?.iter().find(|node| node["name"] == name)?;
+            Some(text_field(node, "id"))
         });
         Self { files, id, role }
     }
 
-    fn cli(&self, member: &Member, words: &[&str]) -> CommandOutput {
-        self.files.cli(addr_for(member, self.role), words)
+    fn cli(&self, member: &Member, args: &[&str]) -> CommandOutput {
+        self.files.cli(addr_for(member, self.role), args)
     }
 }
 
@@ -117,15 +117,15 @@ fn offline_nodes_are_readmitted_after_a_compromise() {
     let message = ["root was replaced", "raft-kv cert renew --token-file FILE"];
     rotated(&[&alice, &client, &worker]);
     // The certificate itself would remain valid for months.
-    for words in [&["get", "k"][..], &["cert", "renew"]] {
-        alice.cli(&members[0], words).assert_fails(1, &message);
+    for args in [&["get", "k"][..], &["cert", "renew"]] {
+        alice.cli(&members[0], args).assert_fails(1, &message);
     }
     follow_instructions(&alice, &members[0], "client");
     alice.cli(&members[1], &["put", "alice", "1"]).json();
 
     rotated(&[&alice, &client, &worker]);
-    for words in [&["get", "k"], &["cert", "renew"]] {
-        client.cli(&members[1], words).assert_fails(1, &message);
+    for args in [&["get", "k"], &["cert", "renew"]] {
+        client.cli(&members[1], args).assert_fails(1, &message);
     }
     worker.cli(&members[1], &["cert", "renew"]).assert_fails(1, &["raft-kv node readmit"]);
     // A worker would wait for its readmission.
@@ -226,8 +226,9 @@ fn certificate_expiry_is_reported() {
     // This client does not renew its certificate. It receives a warning while the certificate is
     // valid, and an error afterwards.
     let warned = wait_for("the client receives a warning", || {
-        let ended = unattended.cli(&member, &["get", "k"]);
-        (ended.code == Some(0) && ended.stderr.contains("certificate expires in")).then_some(ended)
+        let output = unattended.cli(&member, &["get", "k"]);
+        (output.code == Some(0) && output.stderr.contains("certificate expires in"))
+            .then_some(output)
     });
     assert!(warned.stderr.contains("raft-kv cert renew"), "{warned:?}");
     let message =
@@ -236,13 +237,13 @@ fn certificate_expiry_is_reported() {
     // The cluster deletes the node's record when its certificate expires. Its ID can't be used
     // again, so the client has to enroll as a new node.
     let credentials = unattended.files.credentials();
-    let ended = raft_kv_pki::certificate_validity(&credentials.chain[0]).unwrap().1
+    let expiry = raft_kv_pki::certificate_validity(&credentials.chain[0]).unwrap().1
         + Duration::from_secs(2);
-    wait_until("the last second of the certificate has passed", || SystemTime::now() > ended);
+    wait_until("the last second of the certificate has passed", || SystemTime::now() > expiry);
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
     let token = token_file(temp_dir.path(), &token);
-    let refused = unattended.cli(&member, &["cert", "renew", "--token-file", &token]);
-    refused.assert_fails(1, &["does not know this node", "raft-kv enroll"]);
+    let output = unattended.cli(&member, &["cert", "renew", "--token-file", &token]);
+    output.assert_fails(1, &["does not know this node", "raft-kv enroll"]);
     let again = OfflineNode::enroll(&member, "client", "client", &temp_dir.path().join("again"));
     assert_ne!(again.id, unattended.id);
     again.cli(&member, &["get", "k"]).json();
@@ -305,7 +306,7 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     let signer = root.with_signer(&[]);
     let (listen, one) = (free_address(), temp_dir.path().join("one"));
     let etcd_addr = free_address();
-    let place = [
+    let member_args = [
         "--name",
         "one",
         "--listen-addr",
@@ -317,7 +318,7 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     ];
     let mut init =
         command_on(&one, &root.with_signer(&["start", "--ca-cert", &root.file("chain.pem")]));
-    init.args(place);
+    init.args(member_args);
     let mut first = spawn(init);
     wait_for_success("the member serves requests", || cli_on(&one, &["put", "k", "v"]));
     let token = text_field(&cli_on(&one, &["token", "create", "manager"]).json(), "token");
@@ -361,7 +362,8 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     refused(&signer).assert_fails(1, &["external signer"]);
     std::fs::remove_file(root.file("sealed")).unwrap();
     let again = [&one, &two].map(|dir| run(dir, &signer).unwrap());
-    assert_eq!((&again[0].id, &again[1].id), (&id, &second.id));
+    assert_eq!(again[0].id, id);
+    assert_eq!(again[1].id, second.id);
     wait_for("the member has all keys", || has_key(&again[0], "k"));
     wait_for_success("the cluster accepts writes", || again[1].cli(&["put", "after", "1"]));
     assert!(certificate_expiry(&one) > until_both && certificate_expiry(&two) > until_both);

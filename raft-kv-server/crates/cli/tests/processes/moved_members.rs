@@ -9,9 +9,9 @@ use crate::process::{Member, cluster_of, free_address, one_member, path_str, run
 /// The address of `member` in the list that `other` returns.
 fn recorded_addr(other: &Member, member: &Member) -> String {
     let members = other.members();
-    let known =
+    let member =
         members.iter().find(|known| known["id"] == member.id.as_str()).expect("it is a member");
-    known["addr"].as_str().expect("an address").to_owned()
+    member["addr"].as_str().expect("an address").to_owned()
 }
 
 /// Starts `member` at another address, and waits until the cluster has recorded it.
@@ -79,13 +79,13 @@ fn address_that_is_removed_from_the_file_has_its_default_again() {
 fn a_detected_address_is_detected_again_and_a_missing_one_is_temporary() {
     let name = "moved_members::a_detected_address_is_detected_again_and_a_missing_one_is_temporary";
     with_own_network(name, || {
-        let ip = |words: &str| {
+        let ip = |args: &str| {
             let mut command = Command::new("ip");
-            command.args(words.split(' '));
+            command.args(args.split(' '));
             run(command, &[]).assert_success();
         };
         let temp_dir = tempfile::tempdir().unwrap();
-        let start = |words: &[&str]| Member::start(&[&["start"], words].concat(), temp_dir.path());
+        let start = |args: &[&str]| Member::start(&[&["start"], args].concat(), temp_dir.path());
         ip("link set lo up");
 
         // Exit code 3 makes systemd try again.

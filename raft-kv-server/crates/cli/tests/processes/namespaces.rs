@@ -39,10 +39,10 @@ fn run_in_namespace(name: &str, namespace: &str, setup: &str, test: impl FnOnce(
         .args(["--exact", name, "--include-ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir.path());
 
-    let ended = run(command, &[]);
+    let output = run(command, &[]);
     assert!(
-        ended.code == Some(0) && ended.stdout.contains("1 passed"),
+        output.code == Some(0) && output.stdout.contains("1 passed"),
         "this needs `unshare --user --map-root-user {namespace}` from util-linux, and a test called \
-         {name}: {ended:?}"
+         {name}: {output:?}"
     );
 }

@@ -2,8 +2,7 @@
 //! traffic between members and between clients and members. The recorded bytes must not contain any
 //! readable data.
 //!
-//! No port accepts plain text or a certificate that the cluster did not issue. No log, metric,
-//! response or command line contains a secret.
+//! Logs, metrics, responses and command lines must not contain a secret either.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -30,24 +29,28 @@ use crate::network::secret_scanner::{Secrets, encodings};
 use crate::network::{connections, framing};
 use crate::process::{block_on, command, spawn, text_field, wait_for, wait_until};
 
-/// Writes, reads, watches and deletes keys with the command line.
+/// Writes, reads and watches keys with the command line.
 fn run_key_commands(recorded: &mut RecordedCluster) {
     let large = VALUE.repeat(200_000 / VALUE.len());
     let other = format!("{KEY}/large");
+
     // The watch runs during all following commands.
     let mut watch = command(&["watch", KEY, "--prefix", "--json", "--data-dir"]);
     watch.arg(&recorded.members[1].member.data_dir).env("RUST_LOG", "trace");
     let mut watch = spawn(watch);
+
     for member in [0, 1] {
         recorded.with_files(member, "tester", &["put", KEY, VALUE], &[]);
         recorded.with_files(member, "tester", &["put", &other, "-"], large.as_bytes());
-        let got = recorded.with_files(member, "tester", &["get", KEY, "--prefix"], &[]);
-        assert_eq!(got["count"], 2, "{got}");
+        let output = recorded.with_files(member, "tester", &["get", KEY, "--prefix"], &[]);
+        assert_eq!(output["count"], 2, "{output}");
         let txn = format!("value(\"{KEY}\") = \"{VALUE}\"\n\nput {KEY} {VALUE}2\n\nget {KEY}\n");
         recorded.with_files(member, "tester", &["txn"], txn.as_bytes());
     }
+
     let lease = text_field(&recorded.with_files(0, "tester", &["lease", "grant", "60"], &[]), "id");
     recorded.with_files(0, "tester", &["put", KEY, VALUE, "--lease", &lease], &[]);
+
     wait_until("the watch reports the value", || {
         watch.next_json().expect("the watch continues").to_string().contains(VALUE)
     });
@@ -55,15 +58,18 @@ fn run_key_commands(recorded: &mut RecordedCluster) {
     recorded.with_files(1, "worker", &["cert", "renew"], &[]);
 }
 
-/// Does the same with etcd's protocols, including users and passwords.
+/// Writes and reads keys with etcd's protocols, and adds users with passwords.
 fn run_etcd_requests(recorded: &mut RecordedCluster) {
-    let own = recorded.credentials(1);
+    let credentials = recorded.credentials(1);
     let etcd_addr = recorded.members[1].tcp.addr;
-    let shown = connections::PresentedCertificate::from(&own);
+    let certificate = connections::PresentedCertificate::from(&credentials);
+
     let tokens = block_on(async {
-        let channel =
-            connections::grpc_channel(etcd_addr, connections::accept_any_server(Some(&shown)))
-                .await;
+        let channel = connections::grpc_channel(
+            etcd_addr,
+            connections::accept_any_server(Some(&certificate)),
+        )
+        .await;
         let mut kv = KvClient::new(channel.clone());
         let put = || PutRequest {
             key: KEY.into(),
@@ -72,9 +78,11 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         };
         kv.put(put()).await.unwrap();
         kv.range(RangeRequest { key: KEY.into(), ..Default::default() }).await.unwrap();
+
         let mut backup =
             MaintenanceClient::new(channel.clone()).snapshot(SnapshotRequest {}).await.unwrap();
         while backup.get_mut().message().await.unwrap().is_some() {}
+
         let mut auth = AuthClient::new(channel);
         for (name, password) in [("root", PASSWORDS[0]), ("alice", PASSWORDS[1])] {
             let add = AuthUserAddRequest {
@@ -84,29 +92,32 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
             };
             auth.user_add(add).await.unwrap();
         }
-        let other = AuthUserChangePasswordRequest {
+        let change_password = AuthUserChangePasswordRequest {
             name: "alice".into(),
             password: PASSWORDS[2].into(),
             ..Default::default()
         };
-        auth.user_change_password(other).await.unwrap();
+        auth.user_change_password(change_password).await.unwrap();
         auth.role_add(AuthRoleAddRequest { name: "root".into() }).await.unwrap();
         let grant = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
         auth.user_grant_role(grant).await.unwrap();
         auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+
         let login = AuthenticateRequest { name: "root".into(), password: PASSWORDS[0].into() };
-        let grpc = auth.authenticate(login).await.unwrap().into_inner().token;
+        let grpc_token = auth.authenticate(login).await.unwrap().into_inner().token;
         let mut request = tonic::Request::new(put());
-        request.metadata_mut().insert("token", grpc.parse().unwrap());
+        request.metadata_mut().insert("token", grpc_token.parse().unwrap());
         kv.put(request).await.unwrap();
         let wrong = AuthenticateRequest { name: "root".into(), password: PASSWORDS[1].into() };
         auth.authenticate(wrong).await.unwrap_err();
-        // The same requests in JSON.
+
+        // Authenticate and write through the JSON gateway too.
         let post = async |path: &str, token: &str, body: Value| {
             let request =
                 Request::post(path).header("host", "raft-kv").header("authorization", token);
             let request = request.body(Full::from(body.to_string())).unwrap();
-            let (code, body) = connections::send(etcd_addr, Some(&shown), request).await.unwrap();
+            let (code, body) =
+                connections::send(etcd_addr, Some(&certificate), request).await.unwrap();
             assert_eq!(code, StatusCode::OK, "{body}");
             body
         };
@@ -115,17 +126,19 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         let json = text_field(&serde_json::from_str(&body).unwrap(), "token");
         let put =
             serde_json::json!({ "key": STANDARD.encode(KEY), "value": STANDARD.encode(VALUE) });
-        post("/v3/kv/put", &grpc, put).await;
-        [grpc, json]
+        post("/v3/kv/put", &grpc_token, put).await;
+        [grpc_token, json]
     });
+
     for token in tokens {
         // The first part of a token is the same for all users.
         recorded.secrets.add("a user's token", &token[token.len().saturating_sub(24)..]);
     }
+
     for member in &recorded.members {
         let (code, page) = block_on(connections::send(
             member.tcp.addr,
-            Some(&shown),
+            Some(&certificate),
             connections::get_request("/metrics"),
         ))
         .unwrap();
@@ -155,15 +168,18 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
         }
         recorded.cli(0, &["ca", "status"], false)["rotation"].is_null()
     });
-    for words in [["ca", "show"], ["token", "ls"], ["node", "ls"]] {
-        recorded.cli(0, &words, false);
+
+    for args in [["ca", "show"], ["token", "ls"], ["node", "ls"]] {
+        recorded.cli(0, &args, false);
     }
-    let made = recorded.cli(1, &["token", "create", "worker"], true);
-    let rotated = recorded.cli(0, &["token", "rotate", &text_field(&made, "id")], true);
-    for answer in [made, rotated] {
-        recorded.secrets.add_token("a later token", &text_field(&answer, "token"));
+
+    let created = recorded.cli(1, &["token", "create", "worker"], true);
+    let rotated = recorded.cli(0, &["token", "rotate", &text_field(&created, "id")], true);
+    for response in [created, rotated] {
+        recorded.secrets.add_token("a later token", &text_field(&response, "token"));
     }
     recorded.record_private_keys();
+
     let first = text_field(&recorded.cli(0, &["autolock", "on"], true), "unlock_key");
     use_unlock_key(recorded, &first);
     let second = text_field(&recorded.cli(1, &["autolock", "rotate-key"], true), "unlock_key");
@@ -172,8 +188,9 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
         recorded.secrets.add("an unlock key (text)", &key[16..]);
         recorded.secrets.add("an unlock key (bytes)", key.parse::<UnlockKey>().unwrap().as_bytes());
     }
-    for words in [&["member", "ls"][..], &["status"], &["autolock", "status"], &["lease", "ls"]] {
-        recorded.cli(1, words, false);
+
+    for args in [&["member", "ls"][..], &["status"], &["autolock", "status"], &["lease", "ls"]] {
+        recorded.cli(1, args, false);
     }
     recorded.cli(0, &["autolock", "show-key"], true);
     recorded.with_files(0, "tester", &["cert", "renew"], &[]);
@@ -193,15 +210,17 @@ fn record_command_lines(recorded: &mut RecordedCluster) {
 /// Stops the members and collects the secrets that only they and their disks had.
 fn stop_members(recorded: &mut RecordedCluster) {
     let ring = recorded.record_data_keys();
+
     let mut dirs = Vec::new();
     for RelayedMember { member, .. } in std::mem::take(&mut recorded.members) {
         dirs.push(member.data_dir.clone());
-        let ended = member.running.stop().unwrap();
-        assert_eq!(ended.code, Some(0), "{}", ended.stderr.lines().last().unwrap_or_default());
-        assert!(ended.stderr.contains("TRACE"), "the log contains all levels");
-        recorded.printed.push(("the log of a member".into(), ended.stderr));
-        recorded.printed.push(("the output of a member".into(), ended.stdout));
+        let output = member.running.stop().unwrap();
+        assert_eq!(output.code, Some(0), "{}", output.stderr.lines().last().unwrap_or_default());
+        assert!(output.stderr.contains("TRACE"), "the log contains all levels");
+        recorded.printed.push(("the log of a member".into(), output.stderr));
+        recorded.printed.push(("the output of a member".into(), output.stdout));
     }
+
     let roots =
         StateDb::open(&dirs[0].join("state"), StateOptions::default()).unwrap().view(|view| {
             let roots = read::trusted(view).unwrap().roots;
@@ -271,16 +290,19 @@ fn capture_detects_unencrypted_secrets() {
         (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let by_tcp = capture.relay(Protocol::Tcp, "tcp", tcp.local_addr().unwrap());
     let by_udp = capture.relay(Protocol::Udp, "udp", udp.local_addr().unwrap());
+
     let mut secrets = Secrets::default();
     for (what, secret) in [("a key", KEY), ("a value", VALUE), ("a password", PASSWORDS[0])] {
         secrets.add(what, secret);
     }
     secrets.add_token("a token", &format!("RAFTKV-1-x-{}", "abcdefgh234567".repeat(4)));
     let scanner = secrets.scanner();
+
     let mut expect = 0;
-    // The sockets stay open. If a port was used again, its traffic would be added to the flow of
-    // the first socket.
+    // Keep the sockets open. Otherwise, the OS could reuse a port, and two messages would be
+    // recorded as one flow.
     let mut senders = Vec::new();
+
     for (what, secret) in secrets.iter() {
         for (form, clear) in encodings(secret) {
             let message = [b"some bytes before ", &clear[..], b" and after"].concat();
@@ -291,12 +313,13 @@ fn capture_detects_unencrypted_secrets() {
             expect += 2;
             wait_until(&format!("{what}, {form}, was recorded"), || {
                 let flows = capture.flows();
-                let found =
+                let contains_secret =
                     |flow: &&Flow| scanner.find(&flow.stream(Direction::ToServer)).is_some();
-                flows.iter().filter(found).count() == expect
+                flows.iter().filter(contains_secret).count() == expect
             });
         }
     }
+
     for flow in capture.flows() {
         framing::check(&flow).expect_err("the data is not TLS");
     }

@@ -57,6 +57,7 @@ async fn open_grpc_watch(member: &Member, own: &Credentials) -> GrpcWatch {
     let (mut send, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
     tokio::spawn(connection);
+
     let create = WatchCreateRequest { key: b"k".to_vec().into(), ..Default::default() };
     let message =
         EtcdWatch { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
@@ -67,12 +68,13 @@ async fn open_grpc_watch(member: &Member, own: &Credentials) -> GrpcWatch {
         .header("te", "trailers")
         .body(StreamBody::new(ReceiverStream::new(sent)))
         .unwrap();
+
     let response = send.send_request(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
-    let mut answers = response.into_body();
-    let created = answers.frame().await.expect("the watch is created").unwrap();
+    let mut responses = response.into_body();
+    let created = responses.frame().await.expect("the watch is created").unwrap();
     assert!(created.is_data(), "{created:?}");
-    GrpcWatch { answers, _requests: requests }
+    GrpcWatch { answers: responses, _requests: requests }
 }
 
 /// All kinds of connections that a client has to one member.
@@ -108,8 +110,8 @@ impl OpenConnections {
 fn assert_rejected_by(member: &Member, gone: &ClientFiles) {
     // A busy machine may cause timeouts. Only an actual response counts.
     let answered = wait_for("the member responds", || {
-        let ended = gone.cli(&member.addr, &["get", "k"]);
-        (!ended.stderr.contains("there is no response")).then_some(ended)
+        let output = gone.cli(&member.addr, &["get", "k"]);
+        (!output.stderr.contains("there is no response")).then_some(output)
     });
     answered.assert_fails(1, &["certificate", "removed"]);
     assert!(
@@ -178,8 +180,8 @@ fn removed_nodes_are_rejected_by_every_member() {
 
     let out = members.pop().unwrap();
     members[0].cli(&["member", "rm", "three", "--force"]).assert_success();
-    let ended = out.running.finish().unwrap();
-    assert!(ended.code == Some(5) && ended.stderr.contains("removed"), "{ended:?}");
+    let output = out.running.finish().unwrap();
+    assert!(output.code == Some(5) && output.stderr.contains("removed"), "{output:?}");
     for member in &members {
         cli_on(&dirs[2], &["get", "k", "--endpoints", &member.addr])
             .assert_fails(1, &["certificate", "removed"]);

@@ -32,8 +32,8 @@ fn damage(member: &Member) {
 
 /// Starts the command, and waits until it has staged its first keys.
 async fn start_rollback(member: &Member, client: &Client) -> Process {
-    let words = ["rollback", "to", "good", "--prefix", "app/"];
-    let command = spawn(command_on(&member.data_dir, &words));
+    let args = ["rollback", "to", "good", "--prefix", "app/"];
+    let command = spawn(command_on(&member.data_dir, &args));
 
     let staged = async {
         while client.info().await.unwrap().1.rollback.is_none_or(|rollback| rollback.done == 0) {}
@@ -76,10 +76,10 @@ fn only_conflicting_writes_wait_and_a_new_leader_continues() {
             (command, other, blocked)
         });
 
-    let done = command.finish().unwrap().json();
-    assert_eq!(done["events"], KEYS);
-    let revision = done["revision"].as_i64().unwrap();
-    assert!(other_revision < revision && revision < blocked_revision, "{done}");
+    let rollback = command.finish().unwrap().json();
+    assert_eq!(rollback["events"], KEYS);
+    let revision = rollback["revision"].as_i64().unwrap();
+    assert!(other_revision < revision && revision < blocked_revision, "{rollback}");
     assert_eq!([follower.value("app/0"), follower.value("app/1")], ["good", "later"]);
 }
 

@@ -44,7 +44,7 @@ fn create_task(id: &str, slot: u64) -> CreateTaskRequest {
 /// Repeats a request until it succeeds. One with an unknown result may have been applied. Its
 /// repetition then fails with `applied`.
 async fn repeat<T>(applied: Code, mut request: impl AsyncFnMut() -> Result<T, Status>) {
-    while request().await.is_err_and(|refused| refused.code() != applied) {
+    while request().await.is_err_and(|error| error.code() != applied) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -63,10 +63,10 @@ fn key(id: &str) -> StateRef {
     StateRef { kind: "service".into(), id: id.into() }
 }
 
-fn assert_code<T: std::fmt::Debug>(answer: Result<T, Status>, expect: Code, part: &str) {
-    let refused = answer.expect_err(part);
-    assert_eq!(refused.code(), expect, "{refused}");
-    assert!(refused.message().contains(part), "{refused}");
+fn assert_code<T: std::fmt::Debug>(response: Result<T, Status>, expect: Code, part: &str) {
+    let error = response.expect_err(part);
+    assert_eq!(error.code(), expect, "{error}");
+    assert!(error.message().contains(part), "{error}");
 }
 
 #[test]
@@ -76,14 +76,14 @@ fn objects_have_versions_and_atomic_batches() {
         let mut state =
             StateServiceClient::new(administrator(&member, temp_dir.path()).channel(&[&member]));
         let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
-        let made = state
+        let created = state
             .create_object(create(object("1", "web")))
             .await
             .unwrap()
             .into_inner()
             .object
             .unwrap();
-        assert!(made.version > 0 && made.created > 0, "{made:?}");
+        assert!(created.version > 0 && created.created > 0, "{created:?}");
         assert_code(
             state.create_object(create(object("1", "other"))).await,
             Code::AlreadyExists,
@@ -95,10 +95,10 @@ fn objects_have_versions_and_atomic_batches() {
             "web",
         );
         let update = |object| UpdateObjectRequest { object: Some(object), ..Default::default() };
-        let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..made.clone() };
+        let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..created.clone() };
         let newer = state.update_object(update(newer)).await.unwrap().into_inner().object.unwrap();
-        assert!(newer.version > made.version);
-        assert_code(state.update_object(update(made.clone())).await, Code::Aborted, "changed");
+        assert!(newer.version > created.version);
+        assert_code(state.update_object(update(created.clone())).await, Code::Aborted, "changed");
         let status = SetObjectStatusRequest {
             key: Some(key("1")),
             status: "fine".into(),
@@ -108,10 +108,9 @@ fn objects_have_versions_and_atomic_batches() {
         let by_name =
             GetObjectRequest { kind: "service".into(), name: "web".into(), ..Default::default() };
         let got = state.get_object(by_name).await.unwrap().into_inner().object.unwrap();
-        assert_eq!(
-            (got.version, &got.status[..], &got.spec[..]),
-            (newer.version, &b"fine"[..], &b"image: web:2"[..])
-        );
+        assert_eq!(got.version, newer.version);
+        assert_eq!(&got.status[..], &b"fine"[..]);
+        assert_eq!(&got.spec[..], &b"image: web:2"[..]);
         let neither = GetObjectRequest { kind: "service".into(), ..Default::default() };
         assert_code(state.get_object(neither).await, Code::InvalidArgument, "either");
 
@@ -142,11 +141,12 @@ fn objects_have_versions_and_atomic_batches() {
         state.create_object(create(object("0", "early"))).await.unwrap();
         let rest = ListObjectsRequest { after: first.next.clone(), limit: 10, ..list };
         let second = state.list_objects(rest).await.unwrap().into_inner();
-        assert_eq!((first.objects.len(), second.objects.len()), (1, 1));
+        assert_eq!(first.objects.len(), 1);
+        assert_eq!(second.objects.len(), 1);
         assert_eq!(first.revision, second.revision);
         let gone = DeleteObjectRequest {
             key: Some(key("1")),
-            version: made.version,
+            version: created.version,
             ..Default::default()
         };
         assert_code(state.delete_object(gone.clone()).await, Code::Aborted, "changed");
@@ -162,10 +162,11 @@ fn tasks_follow_their_rules_over_grpc() {
         let mut state = StateServiceClient::new(channel.clone());
         let (mut tasks, mut alerts) =
             (TaskServiceClient::new(channel.clone()), AlertServiceClient::new(channel));
-        let made = tasks.create_task(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
-        assert_eq!(made.id.len(), 25);
+        let created =
+            tasks.create_task(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
+        assert_eq!(created.id.len(), 25);
         let assign = |node: &str| AssignTaskRequest {
-            id: made.id.clone(),
+            id: created.id.clone(),
             node: node.into(),
             ..Default::default()
         };
@@ -175,18 +176,19 @@ fn tasks_follow_their_rules_over_grpc() {
             "hexadecimal",
         );
         let placed = tasks.assign_task(assign("7")).await.unwrap().into_inner().task.unwrap();
-        assert_eq!((placed.node.as_str(), placed.status.unwrap().state), ("0000000000000007", 192));
+        assert_eq!(placed.node.as_str(), "0000000000000007");
+        assert_eq!(placed.status.unwrap().state, 192);
         assert_code(tasks.assign_task(assign("8")).await, Code::FailedPrecondition, "node");
         // After the assignment, only the node may change the task's status.
         let say = |state| SetTaskStatusRequest {
-            id: made.id.clone(),
+            id: created.id.clone(),
             status: Some(TaskStatus { state, ..Default::default() }),
             ..Default::default()
         };
         assert_code(tasks.set_task_status(say(512)).await, Code::FailedPrecondition, "");
         assert_code(tasks.set_task_status(say(513)).await, Code::InvalidArgument, "unknown state");
         let desired = |number| SetDesiredRequest {
-            id: made.id.clone(),
+            id: created.id.clone(),
             desired: number,
             ..Default::default()
         };
@@ -194,8 +196,8 @@ fn tasks_follow_their_rules_over_grpc() {
         assert_code(tasks.set_desired(desired(512)).await, Code::FailedPrecondition, "");
         let of = |by| ListTasksRequest { by: Some(by), ..Default::default() };
         for by in [By::Node("7".into()), By::Service("web".into()), By::Desired(640)] {
-            let found = tasks.list_tasks(of(by)).await.unwrap().into_inner().tasks;
-            assert_eq!(found.iter().map(|task| &task.id).collect::<Vec<_>>(), [&made.id]);
+            let tasks = tasks.list_tasks(of(by)).await.unwrap().into_inner().tasks;
+            assert_eq!(tasks.iter().map(|task| &task.id).collect::<Vec<_>>(), [&created.id]);
         }
         assert!(
             tasks.list_tasks(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty()
@@ -204,7 +206,7 @@ fn tasks_follow_their_rules_over_grpc() {
         // After a leader with a higher term has acquired the fence, writes with a lower fence are
         // rejected.
         let fenced = |fence| SetDesiredRequest {
-            id: made.id.clone(),
+            id: created.id.clone(),
             desired: 800,
             fence,
             ..Default::default()
@@ -227,11 +229,11 @@ fn tasks_follow_their_rules_over_grpc() {
             "it has not ended"
         );
         tasks
-            .delete_task(DeleteTaskRequest { id: made.id.clone(), ..Default::default() })
+            .delete_task(DeleteTaskRequest { id: created.id.clone(), ..Default::default() })
             .await
             .unwrap();
         assert_code(
-            tasks.get_task(GetTaskRequest { id: made.id.clone() }).await,
+            tasks.get_task(GetTaskRequest { id: created.id.clone() }).await,
             Code::NotFound,
             "task",
         );
@@ -288,6 +290,7 @@ async fn follow_tasks(
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
+
         if after == 0 {
             known.clear();
         }
@@ -317,16 +320,19 @@ fn watches_are_complete_after_leader_death() {
         let (mut tasks, mut state) =
             (TaskServiceClient::new(all.clone()), StateServiceClient::new(left.clone()));
         let (last, end) = tokio::sync::watch::channel(None);
+
         let mut expect = BTreeMap::new();
         for number in 0..5 {
             let id = format!("before-{number}");
             tasks.create_task(create_task(&id, number)).await.unwrap();
             expect.insert(id, 512);
         }
+
         let followers: Vec<_> = [all, left.clone()]
             .map(|at| tokio::spawn(follow_tasks(TaskServiceClient::new(at), end.clone())))
             .into();
         let mut tasks = TaskServiceClient::new(left);
+
         for number in 0..60_u64 {
             if number == 20 {
                 members[0].running.kill();
@@ -341,6 +347,7 @@ fn watches_are_complete_after_leader_death() {
                 expect.remove(&id);
             }
         }
+
         last.send_replace(Some("t-59".to_owned()));
         // One more task, because a follower that is caught up notices the end only with the next
         // change.
@@ -350,18 +357,22 @@ fn watches_are_complete_after_leader_death() {
             known.remove("end");
             assert_eq!(known, expect);
         }
+
         // Objects can be watched in the same way.
         let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
         let mut steps = state.watch_objects(watch).await.unwrap().into_inner();
         let empty = steps.message().await.unwrap().unwrap();
         assert!(empty.objects.is_empty() && !empty.more && empty.revision > 0);
+
         let create = CreateObjectRequest { object: Some(object("1", "web")), ..Default::default() };
-        let made = state.create_object(create).await.unwrap().into_inner().object.unwrap();
+        let created = state.create_object(create).await.unwrap().into_inner().object.unwrap();
         let step = steps.message().await.unwrap().unwrap();
-        assert_eq!((step.revision, step.objects[0].version), (made.version, made.version));
+        assert_eq!(step.revision, created.version);
+        assert_eq!(step.objects[0].version, created.version);
+
         let gone = DeleteObjectRequest {
             key: Some(key("1")),
-            version: made.version,
+            version: created.version,
             ..Default::default()
         };
         state.delete_object(gone).await.unwrap();

@@ -23,20 +23,20 @@ use test_kit::{await_voters, free_addr, run_until_done, string_field};
 pub const TOKEN: &str = "RAFT_KV_TOKEN";
 
 /// A command of the binary.
-pub fn command<S: AsRef<OsStr>>(words: &[S]) -> Command {
+pub fn command<S: AsRef<OsStr>>(args: &[S]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
-    command.args(words).env_remove("RUST_LOG");
+    command.args(args).env_remove("RUST_LOG");
     command
 }
 
 /// A command that prints JSON, for the member with its data in `data_dir`.
-pub fn command_on(data_dir: &Path, words: &[&str]) -> Command {
-    command(&[words, &["--json", "--data-dir", path_str(data_dir)]].concat())
+pub fn command_on(data_dir: &Path, args: &[&str]) -> Command {
+    command(&[args, &["--json", "--data-dir", path_str(data_dir)]].concat())
 }
 
 /// Runs such a command once, to its end.
-pub fn cli_on(data_dir: &Path, words: &[&str]) -> CommandOutput {
-    run(command_on(data_dir, words), &[])
+pub fn cli_on(data_dir: &Path, args: &[&str]) -> CommandOutput {
+    run(command_on(data_dir, args), &[])
 }
 
 /// The command that starts a new member on free ports. `options` may have its own `--etcd-addr`.
@@ -50,13 +50,13 @@ pub fn new_member(name: &str, options: &[&str]) -> Command {
 }
 
 /// Runs a command to its end.
-pub fn raft_kv<S: AsRef<OsStr>>(words: &[S]) -> CommandOutput {
-    run(command(words), &[])
+pub fn raft_kv<S: AsRef<OsStr>>(args: &[S]) -> CommandOutput {
+    run(command(args), &[])
 }
 
 /// Runs a command to its end with `input` as its standard input.
-pub fn raft_kv_with_input<S: AsRef<OsStr>>(words: &[S], input: &[u8]) -> CommandOutput {
-    run(command(words), input)
+pub fn raft_kv_with_input<S: AsRef<OsStr>>(args: &[S], input: &[u8]) -> CommandOutput {
+    run(command(args), input)
 }
 
 /// Runs `command` to its end with `input` as its standard input.
@@ -114,8 +114,8 @@ pub struct Member {
 
 impl Member {
     /// Starts a member and waits until it serves requests. Returns its result if it exits before.
-    pub fn start(words: &[&str], data_dir: &Path) -> Result<Self, CommandOutput> {
-        Self::start_command(command(words), data_dir)
+    pub fn start(args: &[&str], data_dir: &Path) -> Result<Self, CommandOutput> {
+        Self::start_command(command(args), data_dir)
     }
 
     /// Like [`Member::start`], with a prepared command.
@@ -212,18 +212,18 @@ impl Member {
     }
 
     /// Runs a client command with this member's certificate.
-    pub fn cli(&self, words: &[&str]) -> CommandOutput {
-        self.cli_with_input(words, &[])
+    pub fn cli(&self, args: &[&str]) -> CommandOutput {
+        self.cli_with_input(args, &[])
     }
 
     /// Like [`Member::cli`], with standard input.
-    pub fn cli_with_input(&self, words: &[&str], input: &[u8]) -> CommandOutput {
-        run_until_done(|| run(command_on(&self.data_dir, words), input))
+    pub fn cli_with_input(&self, args: &[&str], input: &[u8]) -> CommandOutput {
+        run_until_done(|| run(command_on(&self.data_dir, args), input))
     }
 
     /// Runs a client command once, with output for people.
-    pub fn cli_text(&self, words: &[&str]) -> CommandOutput {
-        raft_kv(&[words, &["--data-dir", path_str(&self.data_dir)]].concat())
+    pub fn cli_text(&self, args: &[&str]) -> CommandOutput {
+        raft_kv(&[args, &["--data-dir", path_str(&self.data_dir)]].concat())
     }
 
     /// Writes a key, and returns the new revision.
@@ -248,8 +248,8 @@ impl Member {
 
     /// The current revision.
     pub fn revision(&self) -> i64 {
-        let answer = self.cli(&["get", "", "--prefix", "--count-only"]).json();
-        answer["revision"].as_i64().expect("a revision")
+        let response = self.cli(&["get", "", "--prefix", "--count-only"]).json();
+        response["revision"].as_i64().expect("a revision")
     }
 }
 
@@ -335,8 +335,8 @@ pub fn get_with_tls(addr: &str, path: &str, config: rustls::ClientConfig) -> (u1
 
 /// The text field `name` of a JSON object.
 #[track_caller]
-pub fn text_field(answer: &Value, name: &str) -> String {
-    string_field(answer, name).unwrap()
+pub fn text_field(response: &Value, name: &str) -> String {
+    string_field(response, name).unwrap()
 }
 
 /// The lines of JSON that a command printed, which must have succeeded.

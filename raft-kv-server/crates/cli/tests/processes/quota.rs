@@ -13,20 +13,19 @@ use crate::process::{Member, one_member, run, wait_until};
 #[ignore = "needs etcd"]
 fn quota_is_reported_and_enforced() {
     let (temp_dir, member) = one_member();
-    let shown = member.cli(&["status"]).json();
-    assert_eq!(
-        (&shown["live_bytes"], &shown["quota"]),
-        (&0.into(), &(8u64 << 30).into()),
-        "{shown}"
-    );
+    let status = member.cli(&["status"]).json();
+    assert_eq!(status["live_bytes"], 0, "{status}");
+    assert_eq!(status["quota"], 8u64 << 30, "{status}");
+
     member.cli(&["put", "key", "12345"]).assert_success();
     let set = member.cli(&["quota", "set", "10"]).json();
-    assert_eq!(
-        (&set["live_bytes"], &set["live_keys"], &set["quota"]),
-        (&8.into(), &1.into(), &10.into())
-    );
-    let refused = member.cli(&["put", "other", "value"]);
-    refused.assert_fails(1, &["8 bytes", "the quota of 10", "Delete keys", "raft-kv quota set"]);
+    assert_eq!(set["live_bytes"], 8);
+    assert_eq!(set["live_keys"], 1);
+    assert_eq!(set["quota"], 10);
+
+    let output = member.cli(&["put", "other", "value"]);
+    output.assert_fails(1, &["8 bytes", "the quota of 10", "Delete keys", "raft-kv quota set"]);
+
     let etcdctl = Etcdctl::of(&member, temp_dir.path());
     let full = "etcdserver: mvcc: database space exceeded";
     etcdctl.run(&["put", "other", "value"]).assert_fails(1, &[full]);
@@ -38,8 +37,10 @@ fn quota_is_reported_and_enforced() {
         "the quota raises no alarm: {alarms:?}"
     );
     member.cli(&["put", "key", "54321"]).assert_success();
+
     member.cli(&["quota", "set", "0"]).assert_fails(1, &["quota"]);
     member.cli(&["quota", "set", "lots"]).assert_fails(2, &["2GiB"]);
+
     let page = member.metrics();
     for line in [
         "etcd_server_quota_backend_bytes 10",
@@ -49,9 +50,12 @@ fn quota_is_reported_and_enforced() {
     ] {
         assert!(page.lines().any(|found| found == line), "no {line:?} in {page}");
     }
+
     let info = member.cli(&["status"]).json();
-    assert_eq!((&info["live_bytes"], &info["quota"]), (&8.into(), &10.into()), "{info}");
+    assert_eq!(info["live_bytes"], 8, "{info}");
+    assert_eq!(info["quota"], 10, "{info}");
     assert!(info["disk_free"].as_u64().unwrap() > 0, "{info}");
+
     let off = member.cli(&["quota", "set", "off"]).json();
     assert_eq!(off["quota"], serde_json::Value::Null);
     // With a value, etcd's alerts would fire.
@@ -67,9 +71,9 @@ fn a_dry_run_is_rejected_like_the_real_command() {
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     let shortened = member.put("key", "short").to_string();
     member.cli(&["quota", "set", "10"]).assert_success();
-    for words in [&["rollback", "to", "p"][..], &["undo", &shortened]] {
+    for args in [&["rollback", "to", "p"][..], &["undo", &shortened]] {
         for option in [&["--dry-run"][..], &[]] {
-            member.cli(&[words, option].concat()).assert_fails(1, &["the quota of 10"]);
+            member.cli(&[args, option].concat()).assert_fails(1, &["the quota of 10"]);
         }
     }
 }
@@ -132,10 +136,10 @@ impl FillerFile {
         let mut dd = Command::new("dd");
         dd.arg("if=/dev/zero").arg(format!("of={}", path.display()));
         dd.args([format!("count={bytes}"), "iflag=count_bytes".into(), "bs=64K".into()]);
-        let done = run(dd, &[]);
+        let output = run(dd, &[]);
         // The free space may have changed since it was measured. With `mib` 0 the disk is then
         // full, as intended.
-        assert!(done.code == Some(0) || mib == 0, "{done:?}");
+        assert!(output.code == Some(0) || mib == 0, "{output:?}");
         Self(path)
     }
 
@@ -146,9 +150,9 @@ impl FillerFile {
 
 fn is_disk_low(member: &Member) -> bool {
     let info = member.cli(&["status"]).json();
-    let found = info["disk_low"].as_array().unwrap();
-    assert!(found.is_empty() || *found == [member.id.clone()], "{info}");
-    !found.is_empty()
+    let low_members = info["disk_low"].as_array().unwrap();
+    assert!(low_members.is_empty() || *low_members == [member.id.clone()], "{info}");
+    !low_members.is_empty()
 }
 
 #[test]
@@ -177,6 +181,7 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
                 tokio::time::timeout(test_kit::LIMIT, put).await.expect("writes continue");
             }
         });
+
         crate::process::with_client(&member.data_dir, None, async |client| {
             // Live keys fill the disk. Their space must return without any further write.
             for number in 0.. {
@@ -186,12 +191,14 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
                 }
             }
         });
+
         member.cli(&["del", "big/", "--prefix"]).assert_success();
         // The disk is low, so the member compacts its history automatically.
         wait_until("the space is free", || {
             member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(32 << 20)
         });
         crate::process::wait_for_success("writes continue", || member.cli(&["put", "k", "v"]));
+
         let info = member.cli(&["status"]).json();
         assert!((1..128 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
     });
@@ -232,8 +239,8 @@ fn check_full_disk(disk: &Path) {
         .stop()
         .unwrap()
         .assert_fails(3, &["state", "No space left on device", "free some space"]);
-    let ended = Member::start(&["start"], &data_dir).expect_err("nothing can be written");
-    ended.assert_fails(3, &["No space left on device", "free some space"]);
+    let error = Member::start(&["start"], &data_dir).expect_err("nothing can be written");
+    error.assert_fails(3, &["No space left on device", "free some space"]);
     filler.remove();
     let member = Member::restart(&data_dir);
     // The alarm returns from the log for a moment.

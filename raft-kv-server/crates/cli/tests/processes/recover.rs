@@ -13,8 +13,8 @@ use crate::process::{
     raft_kv, run, token_file, wait_until,
 };
 
-fn recover(data_dir: &Path, words: &[&str]) -> CommandOutput {
-    cli_on(data_dir, &[&["recover"], words].concat())
+fn recover(data_dir: &Path, args: &[&str]) -> CommandOutput {
+    cli_on(data_dir, &[&["recover"], args].concat())
 }
 
 const KEYS: usize = 20;
@@ -30,8 +30,8 @@ fn lost_cluster(dir: &Path) -> (PathBuf, [PathBuf; 2]) {
     (members.remove(0).kill(), others)
 }
 
-fn status(answer: &Value) -> &str {
-    answer["status"].as_str().expect("a status")
+fn status(response: &Value) -> &str {
+    response["status"].as_str().expect("a status")
 }
 
 fn restart_and_check(data_dir: &Path, id: &Value) -> Member {
@@ -51,7 +51,8 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     let possible = recover(&dir, &["--dry-run"]).json();
     assert_eq!(status(&possible), "possible");
     assert_eq!(possible["old"]["others"].as_array().unwrap().len(), 2);
-    assert_eq!((&possible["old"]["epoch"], &possible["new"]), (&Value::from(1), &Value::Null));
+    assert_eq!(possible["old"]["epoch"], Value::from(1));
+    assert_eq!(possible["new"], Value::Null);
     let durable = possible["old"]["last_durable"].as_u64().unwrap();
     let committed = possible["old"]["last_committed"].as_u64().unwrap();
     let applied = possible["old"]["applied"].as_u64().unwrap();
@@ -77,13 +78,16 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     recover(&dir, &["--yes", "--dry-run"]).assert_fails(2, &["cannot be used with"]);
     recover(temp_dir.path(), &["--yes"]).assert_fails(1, &["it holds no member"]);
 
-    let done = recover(&dir, &["--yes"]).json();
-    assert_eq!((status(&done), &done["new"]["epoch"]), ("done", &Value::from(2)));
-    assert_ne!(done["new"]["id"], done["old"]["id"]);
-    let aside = PathBuf::from(done["new"]["set_aside"].as_str().unwrap());
+    let recovery = recover(&dir, &["--yes"]).json();
+    assert_eq!(status(&recovery), "done");
+    assert_eq!(recovery["new"]["epoch"], Value::from(2));
+    assert_ne!(recovery["new"]["id"], recovery["old"]["id"]);
+    let aside = PathBuf::from(recovery["new"]["set_aside"].as_str().unwrap());
     assert!(aside.starts_with(&dir) && aside.join("log").join("marker").exists());
-    let member = restart_and_check(&dir, &done["new"]["id"]);
-    assert!(member.revision() >= done["new"]["kept_revision"].as_i64().unwrap() + 1_000_000_000);
+    let member = restart_and_check(&dir, &recovery["new"]["id"]);
+    assert!(
+        member.revision() >= recovery["new"]["kept_revision"].as_i64().unwrap() + 1_000_000_000
+    );
     recover(&dir, &["--yes"]).assert_fails(1, &["another process uses it"]);
 
     // The certificates of the old members are no longer accepted by the client listener.
@@ -98,7 +102,7 @@ fn recovery_reports_its_result_and_excludes_old_members() {
 
     // A lost member that is started again learns that it was removed. It exits with instructions.
     // That can happen during the start, or after it.
-    let until_exit = |words: &[&str]| match Member::start(words, &others[0]) {
+    let until_exit = |args: &[&str]| match Member::start(args, &others[0]) {
         Ok(member) => member.running.finish().unwrap(),
         Err(failed_start) => failed_start,
     };
@@ -106,8 +110,8 @@ fn recovery_reports_its_result_and_excludes_old_members() {
         .assert_fails(5, &["was removed", "move or empty its data directory", "to join again"]);
     // It can't return with its old data, neither with its ID nor with a token.
     let token = token_file(temp_dir.path(), &member.token());
-    let words = ["start", "--token-file", &token, "--join", &member.addr];
-    until_exit(&words).assert_fails(5, &["was removed", "to join again"]);
+    let args = ["start", "--token-file", &token, "--join", &member.addr];
+    until_exit(&args).assert_fails(5, &["was removed", "to join again"]);
     // Its directory is moved away, and the member joins again with an empty one.
     let kept = others[0].with_extension("epoch-1");
     fs::rename(&others[0], &kept).unwrap();
@@ -123,10 +127,10 @@ fn killed_recovery_can_be_repeated() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (image, _) = lost_cluster(temp_dir.path());
     // Measures how long an uninterrupted recovery takes.
-    let whole = temp_dir.path().join("whole");
-    copy(&image, &whole);
+    let backup_dir = temp_dir.path().join("whole");
+    copy(&image, &backup_dir);
     let began = Instant::now();
-    assert_eq!(status(&recover(&whole, &["--yes"]).json()), "done");
+    assert_eq!(status(&recover(&backup_dir, &["--yes"]).json()), "done");
     let takes = began.elapsed();
     let paths = [
         "staging.recover",
@@ -143,13 +147,13 @@ fn killed_recovery_can_be_repeated() {
         kill_during_recovery(&dir, &moment);
         // After the commit point, the command only finishes the installation of the new member.
         let is_committed = dir.join("staging.complete").exists() || dir.join("epoch-1").exists();
-        let answer = recover(&dir, &["--yes"]).json();
+        let response = recover(&dir, &["--yes"]).json();
         let expected = if is_committed { "alone" } else { "done" };
-        assert_eq!(status(&answer), expected, "{moment:?}: {answer}");
+        assert_eq!(status(&response), expected, "{moment:?}: {response}");
 
         if number % 2 == 0 {
             let epoch = if is_committed { "old" } else { "new" };
-            restart_and_check(&dir, &answer[epoch]["id"]).running.kill();
+            restart_and_check(&dir, &response[epoch]["id"]).running.kill();
         }
         fs::remove_dir_all(&dir).unwrap();
     }
@@ -178,6 +182,7 @@ fn recovery_of_a_locked_directory_needs_its_key() {
     let (temp_dir, mut one) = one_member();
     let mut two = one.add_member("two", temp_dir.path());
     one.wait_for_voters(2);
+
     let key = one.cli(&["autolock", "on"]).json()["unlock_key"].as_str().unwrap().to_owned();
     wait_until("both members are locked", || {
         let mut query = command_on(&one.data_dir, &["autolock", "status"]);
@@ -187,21 +192,24 @@ fn recovery_of_a_locked_directory_needs_its_key() {
             [&one, &two].iter().all(|member| !member.data_dir.join("cert/key.pem").exists());
         settled && locked
     });
+
     two.running.kill();
     one.running.kill();
     let dir = one.data_dir.clone();
-    for words in [&["--yes"][..], &["--dry-run"]] {
-        recover(&dir, words).assert_fails(1, &["is locked"]);
+
+    for args in [&["--yes"][..], &["--dry-run"]] {
+        recover(&dir, args).assert_fails(1, &["is locked"]);
     }
-    let done =
+    let recovery =
         run(command_on(&dir, &["recover", "--yes", "--unlock-key-file", "-"]), key.as_bytes())
             .json();
-    assert_eq!(status(&done), "done");
+    assert_eq!(status(&recovery), "done");
     assert!(!dir.join("cert/key.pem").exists(), "the key is not stored unencrypted");
+
     let mut start = command(&["start"]);
     start.env("RAFT_KV_UNLOCK_KEY", &key);
     let member = Member::start_command(start, &dir).unwrap();
-    assert_eq!(member.id, done["new"]["id"].as_str().unwrap());
+    assert_eq!(member.id, recovery["new"]["id"].as_str().unwrap());
 }
 
 /// Like the example of `docs/src/operate/external-ca.md`: the signing key is not stored in the
@@ -217,8 +225,10 @@ fn recovery_with_an_external_key_needs_the_signer() {
     );
     let two = one.add_member_with("two", temp_dir.path(), &root.with_signer(&[]));
     one.wait_for_voters(2);
+
     two.kill();
     let dir = one.kill();
+
     for option in ["--yes", "--dry-run"] {
         recover(&dir, &[option]).assert_fails(1, &["--external-signer"]);
     }
@@ -227,6 +237,6 @@ fn recovery_with_an_external_key_needs_the_signer() {
         "possible",
         "nothing was changed"
     );
-    let done = recover(&dir, &root.with_signer(&["--yes"])).json();
-    assert_eq!(Member::restart(&dir).id, done["new"]["id"].as_str().unwrap());
+    let recovery = recover(&dir, &root.with_signer(&["--yes"])).json();
+    assert_eq!(Member::restart(&dir).id, recovery["new"]["id"].as_str().unwrap());
 }

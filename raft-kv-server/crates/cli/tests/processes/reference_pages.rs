@@ -37,10 +37,10 @@ fn check(page: &str, text: &str) {
     if std::env::var_os("UPDATE_EXPECTED").is_some() {
         return std::fs::write(&path, text).unwrap();
     }
-    let found = std::fs::read_to_string(&path).unwrap_or_default();
-    let first = text.lines().zip(found.lines()).find(|(new, old)| new != old);
+    let current_text = std::fs::read_to_string(&path).unwrap_or_default();
+    let first = text.lines().zip(current_text.lines()).find(|(new, old)| new != old);
     assert!(
-        found == text,
+        current_text == text,
         "docs/src/reference/{page} is outdated, first in {first:?}; write it with \
         `UPDATE_EXPECTED=1 cargo xtask test --filter reference_pages`"
     );
@@ -74,6 +74,7 @@ fn classes_of_state() {
         let keys: Vec<_> = families.map(|family| code(&format!("_rk/{}", family.name()))).collect();
         [class.name().to_owned(), class.description().to_owned(), keys.join(" ")]
     });
+
     let names: Vec<_> = StateClass::ALL.iter().map(|class| class.name()).collect();
     let mut cells =
         format!("| operation | {} |\n|{}\n", names.join(" | "), "---|".repeat(names.len() + 1));
@@ -82,6 +83,7 @@ fn classes_of_state() {
             StateClass::ALL.iter().map(|class| class.effect(*operation).name()).collect();
         cells += &format!("| {} | {} |\n", operation.name(), effects.join(" | "));
     }
+
     let effects =
         Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
     let notes = Operation::ALL.iter().map(|it| [it.name(), it.description()].map(str::to_owned));
@@ -217,15 +219,17 @@ fn command_line() {
 }
 
 /// Adds the section of a command, and those of its subcommands.
-fn describe_command(words: &[&str], page: &mut String) {
-    let help = raft_kv(&[words, &["-h"]].concat());
+fn describe_command(args: &[&str], page: &mut String) {
+    let help = raft_kv(&[args, &["-h"]].concat());
     help.assert_success();
-    let name = [&["raft-kv"], words].concat().join(" ");
+
+    let name = [&["raft-kv"], args].concat().join(" ");
     let mut blocks = help.stdout.trim_end().split("\n\n");
     let about = escaped(blocks.next().unwrap());
     let usage = blocks.next().unwrap().trim_start_matches("Usage: ");
-    let level = if words.len() < 2 { "##" } else { "###" };
+    let level = if args.len() < 2 { "##" } else { "###" };
     *page += &format!("\n{level} {name}\n\n{about}.\n\n```text\n{usage}\n```\n");
+
     let (mut subcommands, mut options, mut connection, mut notes) =
         (Vec::<String>::new(), vec![], vec![], vec![]);
     for block in blocks {
@@ -244,7 +248,7 @@ fn describe_command(words: &[&str], page: &mut String) {
                 )
             }
             "Exit codes:" => table(["exit code", "meaning"], rows),
-            "Connection:" if words.is_empty() => {
+            "Connection:" if args.is_empty() => {
                 connection = rows;
                 continue;
             }
@@ -252,7 +256,7 @@ fn describe_command(words: &[&str], page: &mut String) {
             "Arguments:" | "Options:" => {
                 // The options of every command are only listed once.
                 rows.retain(|[name, _]| {
-                    words.is_empty() || !matches!(&**name, "--json" | "-h, --help")
+                    args.is_empty() || !matches!(&**name, "--json" | "-h, --help")
                 });
                 options.extend(rows.into_iter().map(|[name, about]| [format!("`{name}`"), about]));
                 continue;
@@ -264,21 +268,23 @@ fn describe_command(words: &[&str], page: &mut String) {
         };
         *page += &format!("\n{part}");
     }
+
     if !options.is_empty() {
         *page += &format!("\n{}", table(["option", "meaning"], options));
     }
     if !notes.is_empty() {
         *page += &format!("\n```text\n{}\n```\n", notes.join("\n\n"));
     }
-    if words.is_empty() {
+    if args.is_empty() {
         let rows = connection.into_iter().map(|[name, about]| [format!("`{name}`"), about]);
         *page += "\n## Connection options\n\n\
                   Commands that connect to a cluster take these options, before or after the \
                   command.\n\n";
         *page += &table(["option", "meaning"], rows);
     }
+
     for name in &subcommands {
-        describe_command(&[words, &[name]].concat(), page);
+        describe_command(&[args, &[name]].concat(), page);
     }
 }
 
@@ -365,6 +371,7 @@ fn items(source: &str) -> Vec<Item> {
             None => {}
         }
     }
+
     items
 }
 
@@ -378,6 +385,7 @@ fn errors() {
     );
     let items = items(ERRORS);
     let doc = |code: &str| &items.iter().find(|item| item.code.contains(code)).expect(code).doc;
+
     for (title, group, about, tags) in [
         ("Not done", "NotDone", "NotDone(NotDone)", &[2][..]),
         ("Outcome unknown", "Unknown", "Unknown(Unknown)", &[3]),
@@ -407,7 +415,7 @@ fn errors() {
                 return None;
             }
             let error =
-                instances.iter().find(|(words, _)| words.contains(name)).expect(name).1.clone();
+                instances.iter().find(|(args, _)| args.contains(name)).expect(name).1.clone();
             let message = message.split_once('"')?.1.rsplit_once('"')?.0.replace("\\\n", "");
             let message = match &*message {
                 "{}" => error.to_string().trim_start_matches("rejected: ").to_owned(),
@@ -432,6 +440,7 @@ fn errors() {
                 format!("{:?}: {text}", status.code()),
             ])
         });
+
         let table = table(["error", "message", "exit", "gRPC"], rows);
         page += &format!("\n## {title}\n\n{}\n\n{table}", doc(about));
     }
@@ -459,6 +468,7 @@ fn limits() {
          A request that exceeds a limit is rejected or has to wait. The constants are in\n\
          `raft_kv::limits`.\n",
     );
+
     let sources = LIMITS.concat();
     let items = items(&sources);
     let constants: BTreeMap<&str, &str> = items
@@ -468,6 +478,7 @@ fn limits() {
             Some((name, rest.split_once('=')?.1.split(';').next()?.trim()))
         })
         .collect();
+
     let groups: Vec<_> = items.chunk_by(|_, next| !next.code.starts_with("//")).collect();
     let mut seen = BTreeSet::new();
     // Several crates have limits below the same heading.
@@ -491,11 +502,13 @@ fn limit(value: &str, is_bytes: bool, constants: &BTreeMap<&str, &str>) -> Strin
         &[("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)];
     const SIZES: &[(&str, i128)] =
         &[("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
+
     let with_unit = |number: i128, units: &[(&str, i128)]| {
         let (unit, size) =
             units.iter().find(|(_, size)| number % size == 0).expect("the last unit fits");
         format!("{} {unit}", grouped(number / size))
     };
+
     if value.starts_with('"') {
         return format!("`{value}`");
     }
@@ -508,6 +521,7 @@ fn limit(value: &str, is_bytes: bool, constants: &BTreeMap<&str, &str>) -> Strin
     if !times.is_empty() {
         return times.join(" to ");
     }
+
     let number = number(value, constants);
     if is_bytes { with_unit(number, SIZES) } else { grouped(number) }
 }

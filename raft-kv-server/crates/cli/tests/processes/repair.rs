@@ -11,9 +11,9 @@ use crate::process::{Member, cli_on, command_on, files_below, spawn};
 
 /// The largest file below `dir` whose path contains `part`.
 fn largest_file(dir: &Path, part: &str) -> PathBuf {
-    let mut found = files_below(dir);
-    found.retain(|path| path.to_str().unwrap().contains(part));
-    found.into_iter().max_by_key(|path| fs::metadata(path).unwrap().len()).expect("there is a file")
+    let mut files = files_below(dir);
+    files.retain(|path| path.to_str().unwrap().contains(part));
+    files.into_iter().max_by_key(|path| fs::metadata(path).unwrap().len()).expect("there is a file")
 }
 
 /// Flips a bit in the middle of a file. Returns its offset.
@@ -27,8 +27,8 @@ fn flip_bit(path: &Path) -> u64 {
 }
 
 fn check(data_dir: &Path) -> (Option<i32>, Value) {
-    let ended = cli_on(data_dir, &["check"]);
-    (ended.code, serde_json::from_str(ended.stdout.trim()).unwrap_or_default())
+    let output = cli_on(data_dir, &["check"]);
+    (output.code, serde_json::from_str(output.stdout.trim()).unwrap_or_default())
 }
 
 /// Three members with the same data. The third one is stopped and has all data in its files.
@@ -50,7 +50,8 @@ fn damaged_member_recovers_at_start() {
     let temp_dir = tempfile::tempdir().unwrap();
     let (one, _two, data_dir) = three_members(temp_dir.path());
     let (code, clean) = check(&data_dir);
-    assert_eq!((code, &clean["damaged"]), (Some(0), &Value::Bool(false)), "{clean}");
+    assert_eq!(code, Some(0), "{clean}");
+    assert_eq!(clean["damaged"], Value::Bool(false), "{clean}");
     assert_eq!(check(&one.data_dir).0, Some(1), "the member is running");
 
     let table = largest_file(&data_dir, "MANIFEST");
@@ -58,31 +59,25 @@ fn damaged_member_recovers_at_start() {
     let (code, report) = check(&data_dir);
     assert_eq!(code, Some(5), "{report}");
     let problem = &report["problems"][0];
-    assert_eq!(
-        (&problem["file"], &problem["severity"]),
-        (&table.to_str().into(), &"damage".into()),
-        "{report}"
-    );
+    assert_eq!(problem["file"], table.to_str().unwrap(), "{report}");
+    assert_eq!(problem["severity"], "damage", "{report}");
     assert!(problem["offset"].as_u64().unwrap() <= at, "{report}");
 
     let old = clean["log"]["member"].as_str().unwrap().to_owned();
-    let back = Member::restart(&data_dir);
-    assert_ne!(back.id, old);
+    let restarted = Member::restart(&data_dir);
+    assert_ne!(restarted.id, old);
     one.wait_for_voters(3);
-    assert!(back.metrics().contains("raft_kv_damaged_data 1"));
+    assert!(restarted.metrics().contains("raft_kv_damaged_data 1"));
     assert!(one.metrics().contains("raft_kv_damaged_data 0"));
-    assert_eq!(back.value("key-39"), "v".repeat(500));
+    assert_eq!(restarted.value("key-39"), "v".repeat(500));
     assert!(one.members().iter().all(|member| member["id"] != old.as_str()));
     // Once both have applied the same entries, the checksums over their states must be equal.
-    back.wait_until_caught_up(&one);
-    back.stop();
+    restarted.wait_until_caught_up(&one);
+    restarted.stop();
     let one_dir = one.stop();
     let (mine, theirs) = (check(&data_dir).1["state"].clone(), check(&one_dir).1["state"].clone());
-    assert_eq!(
-        (&mine["revision"], &mine["members"]),
-        (&theirs["revision"], &3.into()),
-        "{mine} {theirs}"
-    );
+    assert_eq!(mine["revision"], theirs["revision"], "{mine} {theirs}");
+    assert_eq!(mine["members"], 3, "{mine} {theirs}");
     if mine["applied"] == theirs["applied"] {
         assert_eq!(mine["checksum"], theirs["checksum"]);
     }
@@ -96,17 +91,21 @@ fn damaged_member_recovers_while_running() {
     let mut running = spawn(command_on(&data_dir, &["start", "--scrub-interval", "1s"]));
     let serving = running.next_json().expect("the member serves requests");
     let (pid, old) = (running.id(), serving["id"].clone());
+
     flip_bit(&largest_file(&data_dir, ".sst"));
     let again = running.next_json().expect("the member serves requests again");
-    assert_eq!((&again["event"], running.id()), (&"serving".into(), pid));
+    assert_eq!(again["event"], "serving");
+    assert_eq!(running.id(), pid);
     assert_ne!(again["id"], old);
+
     one.wait_for_voters(3);
     assert!(one.members().iter().any(|member| member["id"] == again["id"]));
     assert_eq!(cli_on(&data_dir, &["get", "key-39"]).json()["kvs"][0]["value"], "v".repeat(500));
     assert!(data_dir.join("damaged/report").exists());
-    let ended = running.stop().unwrap();
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+
+    let output = running.stop().unwrap();
+    assert_eq!(output.code, Some(0), "{output:?}");
     for part in ["ERROR", ".sst", "offset", "restarting this member", "rejoined with a new id"] {
-        assert!(ended.stderr.contains(part), "no {part:?} in {}", ended.stderr);
+        assert!(output.stderr.contains(part), "no {part:?} in {}", output.stderr);
     }
 }

@@ -6,8 +6,9 @@ use std::process::Command;
 use crate::process::{Member, json_lines, one_member, path_str, run, text_field, wait_until};
 
 fn value(member: &Member, key: &str) -> Option<String> {
-    let answer = member.cli(&["get", key]);
-    (answer.code == Some(0)).then(|| answer.json()["kvs"][0]["value"].as_str().unwrap().to_owned())
+    let response = member.cli(&["get", key]);
+    (response.code == Some(0))
+        .then(|| response.json()["kvs"][0]["value"].as_str().unwrap().to_owned())
 }
 
 fn names(member: &Member) -> Vec<String> {
@@ -21,9 +22,11 @@ fn rollback_and_its_undo_restore_keys() {
     for (key, text) in [("app/a", "1"), ("app/b", "1"), ("other", "1")] {
         member.cli(&["put", key, text]).json();
     }
-    let made = member.cli(&["rollback", "point", "create", "v1", "--comment", "before v2"]).json();
-    assert_eq!((&made["name"], &made["author"]), (&"v1".into(), &"one".into()), "{made}");
-    let at = made["revision"].as_i64().unwrap();
+    let created =
+        member.cli(&["rollback", "point", "create", "v1", "--comment", "before v2"]).json();
+    assert_eq!(created["name"], "v1", "{created}");
+    assert_eq!(created["author"], "one", "{created}");
+    let at = created["revision"].as_i64().unwrap();
     member.cli(&["put", "app/a", "2"]).json();
     member.cli(&["del", "app/b"]).json();
     member.cli(&["put", "app/c", "2"]).json();
@@ -45,18 +48,21 @@ fn rollback_and_its_undo_restore_keys() {
         json_lines(&member.cli(&["rollback", "to", "v1", "--prefix", "app/", "--dry-run"]));
     let changes: Vec<_> = preview.iter().filter_map(|line| line["change"].as_str()).collect();
     assert_eq!(changes, ["changed", "created", "deleted"]);
-    assert_eq!((&preview[0]["old"], &preview[0]["new"]), (&"2".into(), &"1".into()));
+    assert_eq!(preview[0]["old"], "2");
+    assert_eq!(preview[0]["new"], "1");
     let counts = preview.last().unwrap();
-    assert_eq!((&counts["from"], &counts["to"]), (&current.into(), &at.into()));
+    assert_eq!(counts["from"], current);
+    assert_eq!(counts["to"], at);
     assert_eq!(member.revision(), current);
 
-    let done = member.cli(&["rollback", "to", "v1", "--prefix", "app/"]).json();
-    assert_eq!((&done["events"], &done["revision"]), (&3.into(), &(current + 1).into()), "{done}");
+    let rollback = member.cli(&["rollback", "to", "v1", "--prefix", "app/"]).json();
+    assert_eq!(rollback["events"], 3, "{rollback}");
+    assert_eq!(rollback["revision"], current + 1, "{rollback}");
     assert_eq!(
         ["app/a", "app/b", "app/c", "other"].map(|key| value(&member, key)),
         [Some("1".into()), Some("1".into()), None, Some("2".into())]
     );
-    let undo = done["undo"].as_str().unwrap();
+    let undo = rollback["undo"].as_str().unwrap();
     assert_eq!(names(&member), [undo, "v1"]);
     assert!(member.metrics().contains("raft_kv_rollback_points 2\n"));
     let people = member.cli_text(&["rollback", "to", undo]);
@@ -78,17 +84,23 @@ fn a_rollback_keeps_locks_and_says_so() {
         member.cli(&["put", key, "", "--lease", &lease]).assert_success();
         lease
     };
+
     let former = lock("job/former");
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     member.cli(&["lease", "revoke", &former]).assert_success();
     lock("job/holder");
     member.put("config", "broken");
+
     let preview = member.cli_text(&["rollback", "to", "p", "--dry-run"]).stdout;
     let expected = "- config\tbroken\n= job/former\t(leased)\n= job/holder\t(leased)\n\
                     would keep unchanged: 2 keys with a lease\n";
     assert!(preview.starts_with(expected), "{preview}");
-    let done = member.cli_text(&["rollback", "to", "p"]).stdout;
-    assert!(done.starts_with("kept unchanged: 2 keys with a lease\nrolled back 1 "), "{done}");
+
+    let rollback = member.cli_text(&["rollback", "to", "p"]).stdout;
+    assert!(
+        rollback.starts_with("kept unchanged: 2 keys with a lease\nrolled back 1 "),
+        "{rollback}"
+    );
     let keys = ["config", "job/former", "job/holder"];
     assert_eq!(keys.map(|key| value(&member, key).is_some()), [false, false, true]);
 }
@@ -98,7 +110,8 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
     let (_dir, member) = one_member();
     member.cli(&["put", "k", "v"]).json();
     let set = member.cli(&["rollback", "point", "schedule", "hourly", "--keep", "24"]).json();
-    assert_eq!((&set["every"], &set["keep"]), (&3600.into(), &24.into()));
+    assert_eq!(set["every"], 3600);
+    assert_eq!(set["keep"], 24);
     wait_until("the first point is created", || {
         let names = names(&member);
         names.len() == 1 && names[0].starts_with("hourly-")
@@ -108,7 +121,7 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
     member.cli(&["rollback", "point", "unschedule", "hourly"]).json();
     assert_eq!(member.cli(&["rollback", "point", "ls"]).json()["schedules"], serde_json::json!([]));
 
-    for (words, code, part) in [
+    for (args, code, part) in [
         (&["schedule", "often", "--keep", "2"][..], 2, "--every"),
         (&["schedule", "often", "--every", "1s", "--keep", "2"], 1, "interval"),
         (&["unschedule", "never"], 6, "never"),
@@ -118,14 +131,14 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
         (&["create", "before-rollback-7"], 1, "choose a different name"),
         (&["create", "x", "--rev", "999999"], 1, "revision"),
     ] {
-        member.cli(&[&["rollback", "point"], words].concat()).assert_fails(code, &[part]);
+        member.cli(&[&["rollback", "point"], args].concat()).assert_fails(code, &[part]);
     }
-    for words in [
+    for args in [
         &["rollback", "to", "never"][..],
         &["rollback", "to", "never", "--dry-run"],
         &["token", "revoke", "never"],
     ] {
-        member.cli(words).assert_fails(6, &["never"]);
+        member.cli(args).assert_fails(6, &["never"]);
     }
     assert_eq!(names(&member).len(), 1, "no point was created");
 }
@@ -136,6 +149,7 @@ fn every_command_takes_a_moment_in_any_form() {
     let first = member.put("k", "old");
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     member.put("k", "new");
+
     for (moment, expect) in
         [("p", "old"), (&first.to_string(), "old"), ("now", "new"), ("0s", "new")]
     {
@@ -146,12 +160,14 @@ fn every_command_takes_a_moment_in_any_form() {
         );
     }
     assert_eq!(member.cli(&["watch", "k", "--rev", "p", "--events", "1"]).json()["value"], "new");
+
     let since = member.cli_text(&["history", "k", "--since", "p"]).stdout;
     assert_eq!(since.matches("revision ").count(), 1, "{since}");
     assert_eq!(
         member.cli(&["rollback", "point", "create", "q", "--rev", "p"]).json()["revision"],
         first
     );
+
     assert_eq!(member.cli(&["compact", "p"]).json()["compacted"], first);
     member.cli(&["compact", "nothing"]).assert_fails(6, &["nothing"]);
 }
@@ -180,7 +196,8 @@ fn a_rollback_asks_for_confirmation_in_a_terminal() {
     let (_dir, member) = one_member();
     let old = member.put("k", "old");
 
-    for (option, answer, expected) in [("", "n\n", "new"), ("", "y\n", "old"), ("--yes", "", "old")]
+    for (option, response, expected) in
+        [("", "n\n", "new"), ("", "y\n", "old"), ("--yes", "", "old")]
     {
         member.put("k", "new");
         let (program, data_dir) = (env!("CARGO_BIN_EXE_raft-kv"), path_str(&member.data_dir));
@@ -189,7 +206,7 @@ fn a_rollback_asks_for_confirmation_in_a_terminal() {
         // `script`, which is part of util-linux, runs the command in a pseudoterminal.
         let mut terminal = Command::new("script");
         terminal.args(["--quiet", "--command", &line, "/dev/null"]);
-        let screen = run(terminal, answer.as_bytes()).stdout;
+        let screen = run(terminal, response.as_bytes()).stdout;
 
         let has_asked = screen.contains("new -> old") && screen.contains("roll back 1 key?");
         assert_eq!(has_asked, option.is_empty(), "{screen}");

@@ -32,8 +32,8 @@ fn join_command(first: &Member, name: &str, dir: &Path) -> Command {
 }
 
 fn all_keys(member: &Member) -> Option<Value> {
-    let ended = member.cli(&["get", "", "--prefix"]);
-    (ended.code == Some(0)).then(|| ended.json()["kvs"].clone())
+    let output = member.cli(&["get", "", "--prefix"]);
+    (output.code == Some(0)).then(|| output.json()["kvs"].clone())
 }
 
 fn fill(member: &Member) {
@@ -99,20 +99,20 @@ fn snapshot_transfer_survives_kills_at_every_step() {
         one.cli(&["member", "rm", name, "--force"]).assert_success();
         drop(again);
     }
-    let refused = raft_kv(&[
+    let output = raft_kv(&[
         "start",
         "--data-dir",
         root_dir.join("one").to_str().unwrap(),
         "--snapshot-rate",
         "9",
     ]);
-    refused.assert_fails(2, &["--snapshot-rate", "at least 64KiB"]);
+    output.assert_fails(2, &["--snapshot-rate", "at least 64KiB"]);
 }
 
 /// Starts the member again and waits until it has the same keys as the first one.
 fn restart_and_compare(dir: &Path, name: &str, wanted: &Value) -> Member {
     let member = Member::restart(&dir.join(name));
-    let held = wait_for(&format!("{name} has caught up"), || all_keys(&member));
-    assert!(held == *wanted, "{name} has different keys");
+    let stored_keys = wait_for(&format!("{name} has caught up"), || all_keys(&member));
+    assert!(stored_keys == *wanted, "{name} has different keys");
     member
 }

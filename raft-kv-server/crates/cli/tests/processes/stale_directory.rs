@@ -56,12 +56,12 @@ fn check_old_copy(copy_while_running: bool) {
     assert_eq!(cli_on(&data_dir, &["get", "key-19"]).json()["kvs"][0]["value"], "late");
     let report = fs::read_to_string(data_dir.join("damaged/report")).unwrap();
     assert!(report.contains("outdated copy"), "{report}");
-    let ended = running.stop().unwrap();
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    let output = running.stop().unwrap();
+    assert_eq!(output.code, Some(0), "{output:?}");
     for part in
         ["this directory is an outdated copy", "restarting this member", "rejoined with a new id"]
     {
-        assert!(ended.stderr.contains(part), "no {part:?} in {}", ended.stderr);
+        assert!(output.stderr.contains(part), "no {part:?} in {}", output.stderr);
     }
 }
 

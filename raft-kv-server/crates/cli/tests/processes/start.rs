@@ -26,8 +26,8 @@ fn same_settings_start_a_member_again() {
     fs::write(&config, text).unwrap();
     let data_dir = temp_dir.path().join("two");
     // The environment replaces the address in the file.
-    let with_settings = |words: &[&str]| {
-        let mut command = command(words);
+    let with_settings = |args: &[&str]| {
+        let mut command = command(args);
         command.args(["--config", path_str(&config)]).env("RAFT_KV_LISTEN_ADDR", &listen);
         command
     };
@@ -35,7 +35,8 @@ fn same_settings_start_a_member_again() {
     let mut ids = Vec::new();
     for _ in 0..3 {
         let mut member = start().unwrap();
-        assert_eq!((&member.addr, &member.cluster), (&listen, &one.cluster));
+        assert_eq!(&member.addr, &listen);
+        assert_eq!(&member.cluster, &one.cluster);
         ids.push(member.id.clone());
         one.wait_for_voters(2);
         ignore_hangup(&mut member.running);
@@ -50,9 +51,9 @@ fn same_settings_start_a_member_again() {
         let shown = run(show, &[]).json();
         for (name, value, source) in expect {
             let settings = shown["settings"].as_array().unwrap();
-            let found = settings.iter().find(|setting| setting["name"] == *name).unwrap();
-            let found = (text_field(found, "value"), text_field(found, "source"));
-            assert_eq!(found, ((*value).to_owned(), (*source).to_owned()), "{name}");
+            let setting = settings.iter().find(|setting| setting["name"] == *name).unwrap();
+            let value_and_source = (text_field(setting, "value"), text_field(setting, "source"));
+            assert_eq!(value_and_source, ((*value).to_owned(), (*source).to_owned()), "{name}");
         }
     };
     let expect = [
@@ -115,6 +116,7 @@ fn joining_member_is_live_and_becomes_ready_with_its_data() {
         let value: Vec<u8> = (0..300_000).map(|_| rand::random()).collect();
         one.cli_with_input(&["put", key, "-"], &value).assert_success();
     }
+
     let (data_dir, probes) = (temp_dir.path().join("two"), free_address());
     let options = [
         "--json",
@@ -127,8 +129,11 @@ fn joining_member_is_live_and_becomes_ready_with_its_data() {
     ];
     let mut two = spawn(one.join_command("two", &one.token(), &options));
     two.next_message("receiving a snapshot").unwrap();
-    assert_eq!((get(&probes, "/livez").0, get(&probes, "/readyz/serializable_read").0), (200, 503));
+
+    assert_eq!(get(&probes, "/livez").0, 200);
+    assert_eq!(get(&probes, "/readyz/serializable_read").0, 503);
     assert_eq!(two.stdout.next_line(), None, "it has no data yet");
+
     assert_eq!(two.next_json().unwrap()["event"], "serving");
     raft_kv(&["get", "a", "--serializable", "--data-dir", path_str(&data_dir)]).assert_success();
 }
@@ -162,11 +167,12 @@ fn commands_use_the_member_on_this_machine() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut start = new_member("one", &["--json"]);
     let data_dir = temp_dir.path().join("one");
-    let on_this_machine = |words: &[&str]| {
-        let mut command = command(words);
+    let on_this_machine = |args: &[&str]| {
+        let mut command = command(args);
         command.env("RAFT_KV_DATA_DIR", &data_dir);
         run(command, &[])
     };
+
     start.env("RAFT_KV_DATA_DIR", &data_dir).env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
     let mut running = spawn(start);
     running
@@ -177,10 +183,12 @@ fn commands_use_the_member_on_this_machine() {
     assert_eq!(running.next_json().unwrap()["event"], "serving");
     wait_for_success("the member accepts writes", || on_this_machine(&["put", "k", "v"]));
     running.stop().unwrap().assert_success();
+
     on_this_machine(&["check"]).assert_success();
     on_this_machine(&["config", "check"]).assert_success();
     on_this_machine(&["config", "check", "--name", "two"])
         .assert_fails(2, &["the member one, not two"]);
+
     let off = [
         "config",
         "check",
@@ -192,14 +200,17 @@ fn commands_use_the_member_on_this_machine() {
         "h:1",
     ];
     raft_kv(&off).assert_fails(2, &["advertise-etcd-addr is set"]);
+
     let mut misspelled = command(&["config", "check", "--data-dir", "d"]);
     misspelled.env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
     let checked = run(misspelled, &[]);
     checked.assert_success();
     assert!(checked.stderr.contains("did you mean RAFT_KV_LISTEN_ADDR?"), "{checked:?}");
+
     let mut unlocking = command(&["autolock", "unlock", "--data-dir", "d"]);
     unlocking.env("RAFT_KV_UNLOCK_KEY_FILE", "no/such/file");
     run(unlocking, &[]).assert_fails(2, &["unlock key from no/such/file"]);
+
     let mut joining = command(&["config", "check", "--data-dir", "d"]);
     joining.env(TOKEN, "t");
     run(joining, &[]).assert_fails(2, &["invalid settings", "add `--join HOST:PORT"]);

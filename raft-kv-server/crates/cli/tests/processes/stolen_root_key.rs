@@ -82,9 +82,9 @@ async fn listener_responds(member: &Member, own: &Credentials, attacker: &Attack
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await.ok()?;
         stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await.ok()?;
-        let mut answer = [0; 4096];
-        let length = stream.read(&mut answer).await.ok()?;
-        Some(answer[..length].starts_with(b"HTTP/1.1 200"))
+        let mut response = [0; 4096];
+        let length = stream.read(&mut response).await.ok()?;
+        Some(response[..length].starts_with(b"HTTP/1.1 200"))
     };
     tokio::time::timeout(RESPONSE_TIMEOUT, asking).await.ok().flatten().unwrap_or(false)
 }
@@ -291,7 +291,7 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
         assert!(writer.stop().await > 0);
     }
 
-    // On all members and listeners, also after a restart.
+    // On all members and listeners, even after a restart.
     let data_dir = members[1].data_dir.clone();
     for restarted in [false, true] {
         if restarted {

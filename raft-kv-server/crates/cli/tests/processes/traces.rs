@@ -51,6 +51,7 @@ async fn collector() -> (String, UnboundedReceiver<Vec<Span>>) {
             }
         }
     };
+
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let router = axum::Router::new().route("/v1/traces", axum::routing::post(receive));
@@ -95,18 +96,22 @@ fn check_trace(
 ) -> Vec<String> {
     let (whole, stages) = trace.split_first().unwrap();
     assert_eq!(whole.name, format!("etcdserverpb.KV/{method}"));
+
     let attributes = [
         attribute("rpc.system", "grpc"),
         attribute("rpc.service", "etcdserverpb.KV"),
         attribute("rpc.method", method.to_owned()),
         attribute("rpc.grpc.status_code", 0),
     ];
-    assert_eq!((&whole.attributes[..], &whole.status), (&attributes[..], &Some(Status::default())));
+    assert_eq!(&whole.attributes[..], &attributes[..]);
+    assert_eq!(&whole.status, &Some(Status::default()));
     assert!(!format!("{trace:?}").contains("secret"), "{trace:?}");
+
     let earliest = earliest.duration_since(UNIX_EPOCH).unwrap().as_nanos();
     assert!(u128::from(whole.start_time_unix_nano) >= earliest, "{trace:?}");
     let duration = whole.end_time_unix_nano - whole.start_time_unix_nano;
     assert!(u128::from(duration) <= since.elapsed().as_nanos(), "{trace:?}");
+
     let mut begin = whole.start_time_unix_nano;
     for stage in stages {
         assert_eq!(stage.parent_span_id, whole.span_id);
@@ -127,26 +132,31 @@ async fn a_trace_has_the_stages_of_its_request() {
     let two = Node::start(config(temp_dir.path(), "two").join(token, [one.addr()])).await.unwrap();
     let votes = |now: &Leadership| now.role == RaftRole::Follower && now.leader.is_some();
     two.leadership().wait_for(votes).await.unwrap();
+
     let (url, mut traces) = collector().await;
     let mut writes = Vec::new();
     for node in [&one, &two] {
         let listener = listen(node, &url, 1.0);
         let mut kv = client(node, listener.addr()).await;
+
         let before = (SystemTime::now(), Instant::now());
         kv.put(put()).await.unwrap();
         writes.push(check_trace(&next_trace(&mut traces).await, "Put", before));
+
         let before = (SystemTime::now(), Instant::now());
         kv.range(RangeRequest { key: KEY.into(), ..RangeRequest::default() }).await.unwrap();
         let stages = check_trace(&next_trace(&mut traces).await, "Range", before);
         assert_eq!(stages, ["read index", "read"]);
         listener.close().await;
     }
+
     // Either member can be the leader.
     writes.sort();
     assert_eq!(
         writes,
         [vec!["queue", "forward", "apply"], vec!["queue", "sync", "commit", "apply"]]
     );
+
     two.shutdown().await.unwrap();
     one.shutdown().await.unwrap();
 }
@@ -164,7 +174,7 @@ async fn clients_can_continue_their_own_traces() {
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     request.metadata_mut().insert("traceparent", parent.parse().unwrap());
     kv.put(request).await.unwrap();
-    // The first trace is that of the second request, because the first one was not sampled.
+    // The first trace belongs to the second request, because the first one was not sampled.
     let trace = next_trace(&mut traces).await;
     let id = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128.to_be_bytes();
     assert!(trace.len() > 1 && trace.iter().all(|span| span.trace_id == id), "{trace:?}");
@@ -178,7 +188,8 @@ async fn clients_can_continue_their_own_traces() {
     let (code, body) = send(listener.addr(), Some(&certificate(&node)), json).await.unwrap();
     assert_eq!(code, StatusCode::OK, "{body}");
     let trace = next_trace(&mut traces).await;
-    assert_eq!((trace[0].name.as_str(), &trace[0].trace_id[..]), ("POST /v3/kv/put", &id[..]));
+    assert_eq!(trace[0].name.as_str(), "POST /v3/kv/put");
+    assert_eq!(&trace[0].trace_id[..], &id[..]);
     assert_eq!(trace[0].attributes.last(), Some(&attribute("http.response.status_code", 200)));
     assert_eq!(trace.last().unwrap().name, "apply");
     listener.close().await;

@@ -4,7 +4,7 @@ use crate::process::{raft_kv, raft_kv_with_input};
 
 #[test]
 fn usage_errors_are_printed_as_text_and_json() {
-    for (words, part) in [
+    for (args, part) in [
         (&["get"][..], "<KEY>"),
         (&["frobnicate"], "frobnicate"),
         (&["get", "k"], "--endpoints (or RAFT_KV_ENDPOINTS), --cert-dir"),
@@ -46,16 +46,18 @@ fn usage_errors_are_printed_as_text_and_json() {
         (&["start", "--config", "no/such/file"], "configuration file no/such/file"),
         (&["config", "check", "--ca-key", "k", "--data-dir", "d"], "--ca-key requires --ca-cert"),
     ] {
-        let ended = raft_kv(words);
-        ended.assert_fails(2, &[part]);
-        assert_eq!(ended.stdout, "", "{words:?}");
-        let json = raft_kv(&[words, &["--json"]].concat());
+        let output = raft_kv(args);
+        output.assert_fails(2, &[part]);
+        assert_eq!(output.stdout, "", "{args:?}");
+
+        let json = raft_kv(&[args, &["--json"]].concat());
         json.assert_fails(2, &[]);
         let error: serde_json::Value = serde_json::from_str(json.stderr.trim()).unwrap();
         assert_eq!(error["error"]["kind"], "usage", "{error}");
         assert_eq!(error["error"]["retry"], false, "{error}");
         assert!(error["error"]["message"].as_str().unwrap().contains(part), "{error}");
     }
+
     raft_kv_with_input(&["txn"], b"\nput").assert_fails(2, &["line 2"]);
     raft_kv(&["txn", "--file", "no/such/file"]).assert_fails(2, &["failed to open no/such/file"]);
 }
@@ -63,14 +65,14 @@ fn usage_errors_are_printed_as_text_and_json() {
 #[test]
 fn join_token_in_an_argument_is_rejected_and_not_repeated() {
     let token = format!("RAFTKV-1-{}-{}", "a".repeat(52), "b".repeat(40));
-    for words in [
+    for args in [
         &["start", "--data-dir", "d", "--token", &token][..],
         &["start", "--data-dir", "d", &token],
         &["token", "revoke", &token],
     ] {
-        let ended = raft_kv(words);
-        ended.assert_fails(2, &["contains a join token", "--token-file"]);
-        assert!(!ended.stderr.contains(&token[20..40]), "{ended:?}");
+        let output = raft_kv(args);
+        output.assert_fails(2, &["contains a join token", "--token-file"]);
+        assert!(!output.stderr.contains(&token[20..40]), "{output:?}");
     }
 }
 
@@ -80,8 +82,8 @@ fn a_build_without_a_feature_says_so() {
         ("cloud-storage", cfg!(feature = "cloud-storage"), "backup verify s3:///a"),
         ("otlp", cfg!(feature = "otlp"), "start --trace-endpoint ftp://host"),
     ] {
-        let ended = raft_kv(&line.split(' ').collect::<Vec<_>>());
-        let is_missing = ended.stderr.contains(&format!("built without the feature {feature}"));
-        assert!(ended.code == Some(2) && is_missing != is_built, "{ended:?}");
+        let output = raft_kv(&line.split(' ').collect::<Vec<_>>());
+        let is_missing = output.stderr.contains(&format!("built without the feature {feature}"));
+        assert!(output.code == Some(2) && is_missing != is_built, "{output:?}");
     }
 }

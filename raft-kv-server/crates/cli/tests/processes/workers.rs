@@ -106,14 +106,14 @@ async fn process_until(
     worker: &mut WorkerClient,
     done: impl Fn(&WorkerClient) -> bool,
 ) -> bool {
-    let mut whole = false;
+    let mut is_complete = false;
     with_deadline(what, async {
         while !done(worker) {
-            whole |= worker.next().await.unwrap().complete;
+            is_complete |= worker.next().await.unwrap().complete;
         }
     })
     .await;
-    whole
+    is_complete
 }
 
 /// Calls `holds` repeatedly until it returns true.
@@ -145,6 +145,7 @@ async fn worker_session_continues_after_leader_death() {
     for number in 0..30 {
         first.assign_task(&format!("t{number:02}"), node, Vec::new()).await;
     }
+
     let leader = NodeId(u64::from_str_radix(&two.id, 16).unwrap());
     with_deadline("the leadership moves", async {
         while first.node.leadership().borrow().leader != Some(leader) {
@@ -158,6 +159,7 @@ async fn worker_session_continues_after_leader_death() {
         members.iter().filter(|member| member.role == MemberRole::Voter).count() >= 3
     })
     .await;
+
     // The worker first connects to the member that is killed, and learns the other addresses later.
     let mut worker = client(&[two.etcd_addr().to_owned()], &own);
     process_until("all tasks", &mut worker, |worker| worker.tasks().len() == 30).await;
@@ -167,6 +169,7 @@ async fn worker_session_continues_after_leader_death() {
         first.entry(),
     ]);
     let reporter = worker.reporter();
+
     two.running.kill();
     reporter.report("t00", status(TaskState::Running));
     let change = async {
@@ -175,10 +178,13 @@ async fn worker_session_continues_after_leader_death() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let seen = |worker: &WorkerClient| worker.tasks()["t07"].desired == TaskState::Shutdown;
-    let (whole, ()) = tokio::join!(process_until("the change is seen", &mut worker, seen), change);
+    let is_shut_down = |worker: &WorkerClient| worker.tasks()["t07"].desired == TaskState::Shutdown;
+    let (whole, ()) =
+        tokio::join!(process_until("the change is seen", &mut worker, is_shut_down), change);
+
     assert!(!whole, "everything was sent again");
     assert_eq!(worker.tasks().len(), 30);
+
     with_deadline("the report is stored", async {
         while reporter.waiting() > 0
             || first.orch.task("t00").await.unwrap().unwrap().status.state != TaskState::Running
@@ -187,6 +193,7 @@ async fn worker_session_continues_after_leader_death() {
         }
     })
     .await;
+
     drop((worker, two, three));
     first.end().await;
 }
@@ -230,26 +237,31 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     let first = FirstMember::new(settings).await;
     let (own, node) = first.worker("w").await;
     first.assign_task("a", node, Vec::new()).await;
+
     let is = async |state| {
         let has_state = async || {
             first.orch.worker(node).await.unwrap().is_some_and(|record| record.state == state)
         };
         poll_until("the node's state", has_state).await;
     };
+
     let mut worker = client(&[first.entry()], &own);
     process_until("its task", &mut worker, |worker| worker.tasks().len() == 1).await;
     is(WorkerState::Ready).await;
     assert_eq!(first.orch.worker(node).await.unwrap().unwrap().name, "w", "as it has enrolled");
+
     drop(worker);
     is(WorkerState::Down).await;
     let state = async || first.orch.task("a").await.unwrap().unwrap().status.state;
     poll_until("its task is orphaned", async || state().await == TaskState::Orphaned).await;
+
     let mut worker = client(&[first.entry()], &own);
     process_until("the worker receives the order to stop the task", &mut worker, |worker| {
         worker.tasks().get("a").is_some_and(|task| task.desired == TaskState::Shutdown)
     })
     .await;
     is(WorkerState::Ready).await;
+
     drop(worker);
     first.end().await;
 }
@@ -342,7 +354,8 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     // With the resume token of another worker, a forged one or none, the session begins with the
     // worker's own complete task list.
     let (_keep, theirs) = RawSession::opened(&entry, &other, Bytes::new()).await;
-    assert_eq!((ids(&theirs), theirs.objects.len()), (vec!["theirs"], 1));
+    assert_eq!(ids(&theirs), vec!["theirs"]);
+    assert_eq!(theirs.objects.len(), 1);
     let forged = [
         Bytes::from(vec![0; 44]),
         Bytes::from(vec![9; 44]),
@@ -363,7 +376,8 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     drop(raw);
     for _ in 0..2 {
         let (_, again) = RawSession::opened(&entry, &own, update.results_in.clone()).await;
-        assert_eq!((again.applies_to.clone(), again.tasks.len()), (update.results_in.clone(), 0));
+        assert_eq!(again.applies_to.clone(), update.results_in.clone());
+        assert_eq!(again.tasks.len(), 0);
     }
 
     check_reports(&entry, &own).await;
@@ -389,14 +403,17 @@ async fn check_reports(entry: &str, own: &Credentials) {
     let ids = ["theirs", "nobodys", "", "../mine", "mine/", "%2F", "mine"];
     let statuses = ids.iter().map(|id| of(id, 512)).collect();
     raw.send(WorkerMessage::Report(WorkerReport { number: 5, statuses })).await;
+
     loop {
         if let Some(ManagerMessage::Acknowledged(response)) = raw.receive().await {
             let mut expect = vec![ReportResult::NotAssigned as i32; ids.len() - 1];
             expect.push(ReportResult::Stored as i32);
-            assert_eq!((response.number, response.results), (5, expect));
+            assert_eq!(response.number, 5);
+            assert_eq!(response.results, expect);
             break;
         }
     }
+
     for statuses in
         [vec![of("mine", 800)], vec![of("mine", 1)], vec![of("mine", 192)], vec![of("x", 512); 101]]
     {
@@ -411,9 +428,11 @@ async fn check_protocol_violations(entry: &str, own: &Credentials) {
     let raw = RawSession::new(entry, own).await;
     raw.send(heartbeat()).await;
     raw.assert_ended(SessionEndReason::ProtocolError).await;
+
     let (raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
     raw.send(WorkerMessage::Open(OpenSession::default())).await;
     raw.assert_ended(SessionEndReason::ProtocolError).await;
+
     // Exceeds the maximum message size.
     let raw = RawSession::new(entry, own).await;
     raw.send(WorkerMessage::Open(OpenSession {
@@ -422,6 +441,7 @@ async fn check_protocol_violations(entry: &str, own: &Credentials) {
     }))
     .await;
     raw.assert_ended(SessionEndReason::ProtocolError).await;
+
     // More heartbeats than requested are processed one after another.
     let (mut raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
     for _ in 0..200 {

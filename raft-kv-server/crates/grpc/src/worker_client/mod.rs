@@ -432,7 +432,9 @@ impl WorkerClient {
 
     /// Drops all connections, so that the next update that arrives is a recent one.
     fn lose_session(&mut self) -> SessionEvent {
-        (self.lost_at, self.is_lost, self.has_news) = (None, true, false);
+        self.lost_at = None;
+        self.is_lost = true;
+        self.has_news = false;
         self.opening = JoinSet::new();
         self.disconnect();
         SessionEvent::Nothing

@@ -4,8 +4,8 @@ use super::*;
 
 /// The revisions of all events of watcher `id`, in order of arrival.
 fn in_order(responses: &[WatchResponse], id: i64) -> Vec<Revision> {
-    let mine = responses.iter().filter(|response| response.watch_id == id);
-    mine.flat_map(|response| response.events.iter().map(revision_of)).collect()
+    let own_responses = responses.iter().filter(|response| response.watch_id == id);
+    own_responses.flat_map(|response| response.events.iter().map(revision_of)).collect()
 }
 
 fn from(start_revision: Revision) -> WatchCreateRequest {
@@ -21,6 +21,7 @@ async fn etcd_15220_progress_follows_the_events_it_covers() {
         client.created(from(0)).await;
     }
     let mut seen = [1; 3];
+
     for round in 0..200 {
         let revision = member.put("a", &round.to_string()).await;
         client.request_progress();
@@ -48,15 +49,18 @@ async fn etcd_15271_history_and_new_events_join_without_duplicates() {
     for number in 0..300 {
         member.put("a", &number.to_string()).await;
     }
+
     let member = member.restarted().await;
     let mut client = member.open();
     client.create(from(2));
     client.create(from(200));
     let ids = [0, 1];
+
     let mut last = 0;
     for number in 0..50 {
         last = member.put("b", &number.to_string()).await;
     }
+
     let mut responses = Vec::new();
     while ids.iter().any(|id| in_order(&responses, *id).last() != Some(&last)) {
         responses.push(client.next().await);
@@ -73,17 +77,20 @@ async fn etcd_17529_busy_watcher_does_not_starve_others() {
         // The history of a dozen batches.
         member.put("busy", &format!("{number:0>60000}")).await;
     }
+
     let member = member.restarted().await;
     let mut client = member.open();
     let (busy, quiet, late) = (0, 1, 2);
     client.create(from(2));
     client.create(watch("quiet"));
     client.create(WatchCreateRequest { start_revision: 190, ..watch("busy") });
+
     let mut all = client.until(|response| response.created && response.watch_id == late).await;
     let revision = member.put("quiet", "").await;
     let before = client.until(|response| response.watch_id == quiet).await;
     assert!(before.len() <= 6, "{} responses to others preceded its event", before.len());
     all.extend(before);
+
     while in_order(&all, busy).last() != Some(&revision)
         || in_order(&all, late).last() != Some(&201)
     {
@@ -171,6 +178,7 @@ async fn t4db_163_watch_can_start_at_the_compacted_revision() {
 async fn xline_677_no_event_is_lost_during_watcher_creation() {
     let member = TestMember::new().await;
     let mut client = member.open();
+
     let writer = tokio::spawn({
         let kv = member.kv.clone();
         async move {
@@ -179,6 +187,7 @@ async fn xline_677_no_event_is_lost_during_watcher_creation() {
             }
         }
     });
+
     let mut responses = Vec::new();
     let mut made = Vec::new();
     while !writer.is_finished() && made.len() < 40 {
@@ -192,16 +201,19 @@ async fn xline_677_no_event_is_lost_during_watcher_creation() {
             responses.push(response);
         }
     }
+
     writer.await.unwrap();
     let last = member.put("a", "").await;
     while made.iter().any(|(id, at)| {
-        let mine =
+        let last_response =
             responses.iter().rev().find(|response: &&WatchResponse| response.watch_id == *id);
         *at < last
-            && mine.is_none_or(|response| revision_of(response.events.last().unwrap()) < last)
+            && last_response
+                .is_none_or(|response| revision_of(response.events.last().unwrap()) < last)
     }) {
         responses.push(client.next().await);
     }
+
     for (id, at) in made {
         assert_eq!(in_order(&responses, id), (at + 1..=last).collect::<Vec<_>>(), "made at {at}");
     }

@@ -36,19 +36,23 @@ async fn lock_has_one_holder_at_a_time() {
     for lease in [1, 2, 3, 4] {
         member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
+
     let first = lock(1).await.unwrap().into_inner();
     assert_eq!(first.key, "l/1");
     // The same session already holds the lock.
     assert_eq!(lock(1).await.unwrap().into_inner().key, "l/1");
+
     let second = tokio::spawn(lock(2));
     until_keys(&member, "l/", 2).await;
     let third = tokio::spawn(lock(3));
     until_keys(&member, "l/", 3).await;
+
     // A caller that disconnects while it waits leaves no key behind.
     let gone = tokio::spawn(lock(4));
     until_keys(&member, "l/", 4).await;
     gone.abort();
     until_keys(&member, "l/", 3).await;
+
     // A caller whose lease expires while it waits does not get the lock.
     member.kv.revoke_lease(2).await.unwrap();
     assert!(!third.is_finished() && !second.is_finished());
@@ -58,11 +62,14 @@ async fn lock_has_one_holder_at_a_time() {
         (Code::Unknown, "mutex: session is expired".into())
     );
     assert_eq!(third.await.unwrap().unwrap().into_inner().key, "l/3");
+
     let unlocked = service.unlock(Request::new(UnlockRequest { key: Default::default() })).await;
     assert_eq!(rejection(unlocked), (Code::Unknown, "etcdserver: key is not provided".into()));
+
     // Without a lease, the service grants one.
     let own = service.lock(Request::new(LockRequest { name: "m".into(), lease: 0 })).await.unwrap();
     assert!(own.into_inner().key.starts_with(b"m/"));
+
     assert_eq!(rejection(lock(99).await).0, Code::Unknown);
 }
 
@@ -79,34 +86,41 @@ async fn election_has_one_leader() {
     for lease in [1, 2] {
         member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
+
     assert_eq!(
         rejection(service.leader(name()).await),
         (Code::Unknown, "election: no leader".into())
     );
-    let mut seen = service.observe(name()).await.unwrap().into_inner();
+    let mut observed = service.observe(name()).await.unwrap().into_inner();
+
     let leader = campaign(1, "a").await.unwrap().into_inner().leader.unwrap();
-    assert_eq!((leader.key.as_ref(), leader.lease), (&b"e/1"[..], 1));
+    assert_eq!(leader.key.as_ref(), &b"e/1"[..]);
+    assert_eq!(leader.lease, 1);
     let other = tokio::spawn(campaign(2, "c"));
     until_keys(&member, "e/", 2).await;
+
     let proclaim = |leader: &LeaderKey, value: &'static str| {
         let request = ProclaimRequest { leader: Some(leader.clone()), value: value.into() };
         service.proclaim(Request::new(request))
     };
     let mut values = Vec::new();
-    values.push(seen.next().await.unwrap().unwrap().kv.unwrap().value);
+    values.push(observed.next().await.unwrap().unwrap().kv.unwrap().value);
     proclaim(&leader, "b").await.unwrap();
-    values.push(seen.next().await.unwrap().unwrap().kv.unwrap().value);
+    values.push(observed.next().await.unwrap().unwrap().kv.unwrap().value);
     assert!(!other.is_finished());
+
     service.resign(Request::new(ResignRequest { leader: Some(leader.clone()) })).await.unwrap();
-    values.push(seen.next().await.unwrap().unwrap().kv.unwrap().value);
+    values.push(observed.next().await.unwrap().unwrap().kv.unwrap().value);
     assert_eq!(values, ["a", "b", "c"]);
     assert_eq!(other.await.unwrap().unwrap().into_inner().leader.unwrap().lease, 2);
+
     assert_eq!(
         rejection(proclaim(&leader, "x").await),
         (Code::Unknown, "election: not leader".into())
     );
     // Resigning twice has no effect.
     service.resign(Request::new(ResignRequest { leader: Some(leader) })).await.unwrap();
+
     let missing = (Code::Unknown, "\"leader\" field must be provided".to_owned());
     assert_eq!(
         rejection(service.resign(Request::new(ResignRequest { leader: None })).await),
@@ -114,6 +128,7 @@ async fn election_has_one_leader() {
     );
     let request = ProclaimRequest { leader: None, value: "x".into() };
     assert_eq!(rejection(service.proclaim(Request::new(request)).await), missing);
+
     let now = service.leader(name()).await.unwrap().into_inner().kv.unwrap();
     assert_eq!(now.value, "c");
 }
@@ -127,15 +142,18 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     for lease in [1, 2, 3] {
         member.kv.grant_lease_with(lease, Duration::from_secs(60)).await.unwrap();
     }
+
     service.lock(by(&bob, LockRequest { name: "l".into(), lease: 1 })).await.unwrap();
     let (etcd, request) = (service.clone(), by(&bob, LockRequest { name: "l".into(), lease: 2 }));
     let lock = tokio::spawn(async move { etcd.lock(request).await.map(drop) });
     let request = by(&bob, CampaignRequest { name: "l".into(), lease: 3, value: "v".into() });
     let etcd = service.clone();
     let campaign = tokio::spawn(async move { etcd.campaign(request).await.map(drop) });
+
     let name = LeaderRequest { name: "l".into() };
     let mut observed = service.observe(by(&bob, name)).await.unwrap().into_inner();
     assert_eq!(observed.next().await.unwrap().unwrap().kv.unwrap().key, "l/1");
+
     // Changes that do not affect bob's permissions interrupt no wait, whenever they happen.
     for number in 0..30 {
         member
@@ -146,6 +164,7 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     }
     until_keys(&member, "l/", 3).await;
     assert!(!lock.is_finished() && !campaign.is_finished());
+
     let revoke = AuthChange::UserRevoke { name: "bob".into(), role: "b".into() };
     member.kv.change_auth(revoke).await.unwrap();
     let denied = (Code::PermissionDenied, "etcdserver: permission denied".to_owned());

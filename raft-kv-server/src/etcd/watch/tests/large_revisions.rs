@@ -53,21 +53,21 @@ async fn joined(
 ) -> WatchResponse {
     let mut next =
         async || tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
-    let mut whole = next().await;
-    while whole.created {
-        whole = next().await;
+    let mut response = next().await;
+    while response.created {
+        response = next().await;
     }
 
-    while whole.fragment {
+    while response.fragment {
         let fragment = next().await;
         assert_eq!(
-            fragment.watch_id, whole.watch_id,
+            fragment.watch_id, response.watch_id,
             "a response between the fragments of another one"
         );
-        whole.events.extend(fragment.events);
-        whole.fragment = fragment.fragment;
+        response.events.extend(fragment.events);
+        response.fragment = fragment.fragment;
     }
-    whole
+    response
 }
 
 #[tokio::test]
@@ -101,10 +101,10 @@ async fn a_revision_above_the_limit_ends_the_watch_as_compacted() {
     let mut client = member.open();
 
     client.created(both(rollback)).await;
-    let ended = client.next().await;
-    assert_eq!(kind(&ended), format!("canceled 0, compacted {}", rollback + 1));
+    let response = client.next().await;
+    assert_eq!(kind(&response), format!("canceled 0, compacted {}", rollback + 1));
 
-    client.created(both(ended.compact_revision)).await;
+    client.created(both(response.compact_revision)).await;
     assert_eq!(kind(&client.next().await), format!("1: +a/last@{}", rollback + 1));
 }
 
@@ -129,8 +129,8 @@ async fn a_compaction_never_leaves_a_client_with_half_a_revision() {
 
     member.kv.compact(rollback + 1, false).await.unwrap();
 
-    let ended = (&mut fragments).filter(|response| !response.fragment).next().await.unwrap();
-    assert_eq!(kind(&ended), format!("canceled 0, compacted {}", rollback + 1));
+    let response = (&mut fragments).filter(|response| !response.fragment).next().await.unwrap();
+    assert_eq!(kind(&response), format!("canceled 0, compacted {}", rollback + 1));
     let failed = message.filter_map(|(piece, _)| piece.err()).next().await.unwrap();
     assert_eq!(failed.code(), tonic::Code::Unavailable);
 }

@@ -196,6 +196,7 @@ impl TestStream {
 fn kind(response: &WatchResponse) -> String {
     let revision = response.header.as_ref().expect("every response has a header").revision;
     let id = response.watch_id;
+
     match response {
         WatchResponse { created: true, canceled: true, cancel_reason, .. } => {
             format!("rejected {id}: {cancel_reason}")

@@ -57,12 +57,14 @@ impl Run {
                 self.random.random_bool(0.7),
             );
         }
+
         let op = |(key, put): (&String, &bool)| match put {
             true => TxnOp::Put(PutRequest { key: key.clone().into(), ..PutRequest::default() }),
             false => TxnOp::Delete(DeleteRequest::key(key.clone())),
         };
         let request = Txn { success: ops.iter().map(op).collect(), ..Txn::default() };
         let (header, response) = self.member.kv.txn(request).await.unwrap();
+
         let done = |response: &TxnOpResponse| !matches!(response, TxnOpResponse::Delete(gone) if gone.deleted == 0);
         let kept = response.responses.iter().map(done);
         let events: Vec<_> =
@@ -81,6 +83,7 @@ impl Run {
             1 => self.head + self.random.random_range(1..6),
             _ => (self.head - self.random.random_range(0..30)).max(1),
         };
+
         let create = WatchCreateRequest {
             start_revision: start,
             filters: filters.clone(),
@@ -112,6 +115,7 @@ impl Run {
             }
             return;
         }
+
         let watcher = self.watchers.get_mut(&response.watch_id).expect("it was made");
         watcher.made |= response.created;
         if response.canceled {
@@ -122,10 +126,12 @@ impl Run {
             }
             watcher.over = true;
         }
+
         for event in &response.events {
             let key = String::from_utf8(event.kv.as_ref().unwrap().key.to_vec()).unwrap();
             watcher.got.push((revision_of(event), key, event.r#type == 0));
         }
+
         // The watch can resume after any response: it contains whole revisions without a gap.
         if let Some((last, ..)) = watcher.got.last() {
             assert_eq!(
@@ -166,6 +172,7 @@ async fn random_watchers_receive_all_their_events() {
         bookmarks: 0,
         compactions: 0,
     };
+
     for _ in 0..600 {
         match run.random.random_range(0..20) {
             0..12 => run.write().await,
@@ -204,10 +211,12 @@ async fn random_watchers_receive_all_their_events() {
             _ => run.client.request_progress(),
         }
     }
+
     run.take_all().await;
     for (id, watcher) in run.watchers.iter().filter(|(_, watcher)| !watcher.over) {
         assert_eq!(watcher.got, watcher.owed(&run.log, run.head), "watcher {id}");
     }
+
     let events: usize = run.watchers.values().map(|watcher| watcher.got.len()).sum();
     // A run with too few events proves nothing.
     assert!(

@@ -72,15 +72,18 @@ async fn ranges_and_filters_select_events() {
     client.created(WatchCreateRequest { filters: vec![0], ..all.clone() }).await;
     client.created(WatchCreateRequest { filters: vec![1], ..all.clone() }).await;
     client.created(WatchCreateRequest { filters: vec![0, 1, 9], ..all }).await;
+
     member.put("aa", "").await;
     member.put("b", "").await;
     member.delete("aa").await;
     member.put("end", "").await;
+
     let mut by_watcher = vec![Vec::new(); 6];
     while by_watcher.iter().map(Vec::len).sum::<usize>() < 4 + 2 + 2 + 1 + 3 {
         let response = client.next().await;
         by_watcher[response.watch_id as usize].extend(response.events.iter().map(event_text));
     }
+
     let expect: [&[&str]; 6] = [
         &["+aa@2", "+b@3", "-aa@4", "+end@5"],
         &["+b@3", "+end@5"],
@@ -118,6 +121,7 @@ async fn compacted_start_reports_the_first_available_revision() {
         member.put("a", &number.to_string()).await;
     }
     member.kv.compact(6, true).await.unwrap();
+
     for restarted in [false, true] {
         if restarted {
             member = member.restarted().await;
@@ -128,6 +132,7 @@ async fn compacted_start_reports_the_first_available_revision() {
         assert_eq!(kind(&response), format!("canceled {id}, compacted 6"));
         assert_eq!(response.cancel_reason, "");
         assert_eq!(response.header.unwrap().revision, 9);
+
         // The id is free again.
         let again =
             WatchCreateRequest { watch_id: 4, start_revision: 6, prev_kv: true, ..watch("a") };
@@ -155,6 +160,7 @@ async fn large_revisions_are_fragmented_on_request() {
         ..watch_prefix("large/")
     };
     let before = client.created(create).await;
+
     let keys: Vec<String> = (0..100).map(|number| format!("large/{number:03}")).collect();
     for (start, fill) in [(0, 1u8), (50, 2)] {
         // Each of the two requests is below the limit. One deletion of all keys creates a revision
@@ -164,6 +170,7 @@ async fn large_revisions_are_fragmented_on_request() {
             .await;
     }
     member.kv.delete_with(DeleteRequest::prefix("large/")).await.unwrap();
+
     let mut revisions = vec![Vec::new(); 3];
     let mut marked = 0;
     while revisions[before as usize].len() < 100
@@ -177,6 +184,7 @@ async fn large_revisions_are_fragmented_on_request() {
         }
         revisions[response.watch_id as usize].extend(response.events.iter().map(revision_of));
     }
+
     assert_eq!(marked, 1, "2.8 MB are two parts");
     assert_eq!(revisions[before as usize], [4; 100]);
 }
@@ -185,18 +193,21 @@ async fn large_revisions_are_fragmented_on_request() {
 async fn progress_covers_all_watchers() {
     let member = TestMember::new().await;
     let mut client = member.open();
+
     // Without a watcher there is no response to a progress request.
     client.request_progress();
     client.created(watch("a")).await;
     client.silent_until_progress(1).await;
     member.put("other", "").await;
     client.silent_until_progress(2).await;
+
     // A watcher with a future start revision keeps the stream from being synced.
     let future = client.created(WatchCreateRequest { start_revision: 5, ..watch("b") }).await;
     client.request_progress();
     client.cancel(future);
     assert_eq!(kind(&client.next().await), format!("canceled {future}, compacted 0"));
     client.silent_until_progress(2).await;
+
     let future = client.created(WatchCreateRequest { start_revision: 4, ..watch("b") }).await;
     member.put("b", "too early").await;
     member.put("b", "").await;
@@ -213,10 +224,12 @@ async fn idle_watchers_receive_progress() {
     let id = client.created(WatchCreateRequest { progress_notify: true, ..watch("a") }).await;
     let future = WatchCreateRequest { progress_notify: true, start_revision: 50, ..watch("a") };
     client.created(future).await;
+
     member.put("b", "").await;
     for _ in 0..2 {
         assert_eq!(kind(&client.next().await), format!("progress of {id} at 2"));
     }
+
     member.put("a", "").await;
     let responses =
         client.until(|response| kind(response) == format!("progress of {id} at 3")).await;

@@ -18,6 +18,7 @@ use crate::etcd::kv::tests::by;
 async fn ten_thousand_watchers_share_one_stream() {
     let member = TestMember::new().await;
     let mut client = member.open();
+
     for number in 0..10_000 {
         client.create(watch(&format!("key/{number}")));
     }
@@ -25,6 +26,7 @@ async fn ten_thousand_watchers_share_one_stream() {
         assert_eq!(kind(&client.next().await), format!("created {number} at 1"));
     }
     assert_eq!(member.watchers().await, 10_000);
+
     // A write that affects one watcher is sent only to that watcher.
     for (round, number) in [17, 9_999, 0, 5_000].into_iter().enumerate() {
         let key = format!("key/{number}");
@@ -32,6 +34,7 @@ async fn ten_thousand_watchers_share_one_stream() {
         assert_eq!(kind(&client.next().await), format!("{number}: +{key}@{}", round + 2));
     }
     client.silent_until_progress(5).await;
+
     let began = Instant::now();
     for number in 0..10_000 {
         client.cancel(number);
@@ -58,10 +61,12 @@ async fn a_caller_leaves_watchers_to_others() {
             Default::default(),
         )
     });
+
     let mut stream = member.open_as(CallerIdentity::of(&by(&one, ())));
     stream.created(watch("first")).await;
     let mut rest = member.kv.clone().with_certificate(&one).watch_set().unwrap();
     let mut next = 0;
+
     // Long keys count as many watchers.
     for key in [vec![b'k'; MAX_KEY_BYTES], vec![b'k']] {
         let request = raft_kv::WatchRequest::key(key);
@@ -73,11 +78,14 @@ async fn a_caller_leaves_watchers_to_others() {
         };
         assert!(matches!(error, Error::NotDone(NotDone::LimitReached { .. })), "{error}");
     }
+
     stream.create(watch("k"));
     let rejected = kind(&stream.next().await);
     assert!(rejected.starts_with("rejected -1: ") && rejected.contains("watches"), "{rejected}");
+
     let mut others = member.open_as(CallerIdentity::of(&by(&other, ())));
     others.created(watch("k")).await;
+
     drop(rest);
     let again = stream.created(watch("k")).await;
     let revision = member.put("k", "").await;
@@ -114,6 +122,7 @@ async fn clients_that_do_not_read_are_limited_and_block_no_others() {
         stalled.created(watch_prefix("a")).await;
         assert_eq!(other.created(watch_prefix("a")).await, number);
     }
+
     let value = "x".repeat(10_000);
     for round in 2..=101 {
         assert_eq!(member.put("a", &value).await, round);
@@ -122,10 +131,12 @@ async fn clients_that_do_not_read_are_limited_and_block_no_others() {
             left -= other.next().await.events.len();
         }
     }
+
     // 100 MB were sent to the client that reads. For the other one, the service produced only what
     // its connection may buffer: the queue, and the response that waits for space in it.
     let queued = stalled.responses.get_ref().0.queued();
     assert!(queued <= crate::etcd::watch::queue::QUEUED_RESPONSES, "{queued} responses are queued");
+
     // When the client reads again, no event is missing.
     let mut responses = Vec::new();
     let mut last = [0; 100];
@@ -134,6 +145,7 @@ async fn clients_that_do_not_read_are_limited_and_block_no_others() {
         last[response.watch_id as usize] = revision_of(response.events.last().unwrap());
         responses.push((response.watch_id, response.events.len()));
     }
+
     let most = responses.iter().map(|(_, events)| *events).max().unwrap();
     assert!(most > 50, "pending events are not combined into few responses: {most}");
 }
@@ -146,18 +158,22 @@ async fn small_events_pass_large_ones_that_wait_for_budget() {
     let budget = ResponseBudget::of(1 << 20);
     member.service = member.service.with_budget(budget.clone());
     let all = budget.take(1 << 20).await;
+
     let mut stream = member.open();
     let from_disk = WatchCreateRequest { start_revision: old, ..watch("large") };
     for request in [from_disk, watch("large"), watch("large"), watch("small")] {
         stream.created(request).await;
     }
+
     member.put("large", &"v".repeat(100_000)).await;
     for _ in 0..3 {
         let revision = member.put("small", &"v".repeat(10_000)).await;
         assert_eq!(kind(&stream.next().await), format!("3: +small@{revision}"));
     }
+
     stream.cancel(1);
     assert_eq!(kind(&stream.next().await), "canceled 1, compacted 0");
+
     drop(all);
     let mut events = Vec::new();
     while events.len() < 3 {
@@ -209,11 +225,13 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
     let member = TestMember::new().await;
     let budget = ResponseBudget::of(WHOLE).with_stall(Duration::from_millis(300));
     let service = etcd(member.node.as_ref().unwrap()).with_budget(budget.clone());
+
     let mut stalled = Vec::new();
     for _ in 0..STREAMS {
         stalled.push(Wire::open(&service).await);
     }
     let mut reader = Wire::open(&service).await;
+
     member.put_all([("k".to_owned(), vec![b'v'; VALUE])]).await;
     // Each client takes what fits into the buffer of its connection, and then stops reading.
     let begun = stalled.into_iter().map(|mut wire| {
@@ -223,11 +241,13 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
         })
     });
     let begun: Vec<_> = begun.collect();
+
     // In the meantime, another client reads without being blocked.
     let mut bytes = 0;
     while bytes < VALUE {
         bytes += reader.frame().await.unwrap();
     }
+
     // No client disconnects: the others can only start because some responses are aborted.
     let mut stalled = Vec::new();
     for begun in begun {
@@ -235,6 +255,7 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
         assert!(first.unwrap() <= 64 * 1024);
         stalled.push(wire);
     }
+
     let mut ended = 0;
     for wire in &mut stalled {
         if let Err(status) = wire.frame().await {
@@ -245,6 +266,7 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
     // The budget is smaller than all responses together, so most of them must have been aborted.
     let fit = WHOLE / VALUE;
     assert!(ended >= STREAMS - fit, "{ended} of {STREAMS} were aborted");
+
     drop((reader, stalled));
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while budget.free() < WHOLE {

@@ -99,6 +99,7 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     let fails = Arc::new(Mutex::new(None::<Status>));
     let (kv, reported) = (member.kv.clone(), fails.clone());
     let current_caller = move || reported.lock().clone().map_or_else(|| Ok(kv.clone()), Err);
+
     let (requests, received) = mpsc::unbounded_channel();
     let (out, responses) = queue::channel(queue::Framing::WholeMessages);
     let budget = ResponseBudget::of(1 << 20);
@@ -114,10 +115,13 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
         requests: Some(requests),
         responses: budget.limit(DecodedResponses(responses)),
     };
+
     assert_eq!(client.created(watch("k")).await, 0);
+
     *fails.lock() = Some(Status::unavailable("etcdserver: no leader"));
     let role = AuthChange::RoleAdd { role: "r".into() };
     member.kv.change_auth(role).await.unwrap();
-    let ended = client.next_or_end().await.unwrap().unwrap_err();
-    assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
+    let error = client.next_or_end().await.unwrap().unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable);
+    assert_eq!(error.message(), "etcdserver: no leader");
 }

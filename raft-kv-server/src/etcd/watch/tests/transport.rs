@@ -56,26 +56,31 @@ async fn only_streams_that_require_a_leader_end_without_one() {
     let (sender, leadership) = channel::channel(leader(None));
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_leadership(leadership);
     let mut client = connected(etcd).await;
+
     let mut open = async |needs_leader| {
         let mut responses =
             client.watch(requests(watch("a"), needs_leader)).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
         responses
     };
+
     let (mut other, mut responses) = (open(false).await, open(true).await);
-    // A short interval without a leader has no effect, also at the beginning.
+    // A short interval without a leader has no effect, even when the stream has just opened.
     sender.send_replace(leader(Some(NodeId(1))));
     sender.send_replace(leader(None));
     sender.send_replace(leader(Some(NodeId(2))));
     member.put("a", "").await;
     assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
+
     let began = std::time::Instant::now();
     sender.send_replace(leader(None));
     let late = open(true).await;
     for mut responses in [responses, late] {
-        let ended = responses.message().await.unwrap_err();
-        assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
+        let error = responses.message().await.unwrap_err();
+        assert_eq!(error.code(), Code::Unavailable);
+        assert_eq!(error.message(), "etcdserver: no leader");
         assert!(began.elapsed() >= Duration::from_secs(3), "three election timeouts");
     }
+
     assert_eq!(other.message().await.unwrap().unwrap().events.len(), 1);
 }

@@ -152,11 +152,11 @@ pub async fn verify(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let progress = Progress::new(output.json());
-    let shown = dir.clone();
+    let dir_name = dir.clone();
     let verify = spawn_blocking(move || verify_archive(dir, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
-    let found = verified.expect("verifying an archive does not panic")?;
-    output.print(|| &found, || archive_text(&shown, &found))
+    let report = verified.expect("verifying an archive does not panic")?;
+    output.print(|| &report, || archive_text(&dir_name, &report))
 }
 
 fn archive_text(dir: &Location, found: &ArchiveSummary) -> Text {

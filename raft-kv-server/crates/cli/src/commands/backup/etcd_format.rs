@@ -75,10 +75,11 @@ pub(super) async fn restore(
     let data_dir = config.data_dir.clone();
     let snapshot = open(file, plan.key.clone(), output).await?;
     let restore = restore_etcd_snapshot(config, snapshot, plan);
-    let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
+    let restored =
+        Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
-        || RestoredJson { made: &made, data_dir: data_dir.display().to_string() },
-        || restored_text(&made, plan, &data_dir),
+        || RestoredJson { made: &restored, data_dir: data_dir.display().to_string() },
+        || restored_text(&restored, plan, &data_dir),
     )
 }
 

@@ -160,10 +160,11 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     }
 
     let restore = restore_backup(config, backup, &plan);
-    let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
+    let restored =
+        Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
-        || RestoredJson { made: &made, data_dir: args.data_dir.display().to_string() },
-        || restored_text(&made, &plan, &args.data_dir),
+        || RestoredJson { made: &restored, data_dir: args.data_dir.display().to_string() },
+        || restored_text(&restored, &plan, &args.data_dir),
     )
 }
 

@@ -55,12 +55,12 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
         }
         AlertCommand::End { cause, subject } => {
             let word = AlertKind::as_str(*cause);
-            let known = Alerts::new(client.clone(), SystemClock).all().await?;
+            let alerts = Alerts::new(client.clone(), SystemClock).all().await?;
             let subject = &Names::read(&Orchestrator::new(client.clone(), SystemClock))
                 .await?
-                .id_of(subject, &known)?;
+                .id_of(subject, &alerts)?;
 
-            if !known.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
+            if !alerts.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all \
                      alerts. Member and certificate alerts clear automatically when their cause \

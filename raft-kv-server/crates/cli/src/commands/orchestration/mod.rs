@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn a_broken_connection_leaves_the_outcome_unknown() {
-        let refused = tonic::Status::from_error(Box::new(tonic::ConnectError("refused".into())));
-        assert_eq!(service_error(refused).kind, Kind::NotDone);
+        let error = tonic::Status::from_error(Box::new(tonic::ConnectError("refused".into())));
+        assert_eq!(service_error(error).kind, Kind::NotDone);
         assert_eq!(service_error(tonic::Status::unavailable("http2 error")).kind, Kind::Unknown);
     }
 

@@ -204,7 +204,7 @@ pub(super) async fn find_object(
     kind: &str,
     name: &str,
 ) -> Result<Object, Failure> {
-    let found = match orchestrator.object_named(kind, name).await? {
+    let object = match orchestrator.object_named(kind, name).await? {
         None => {
             orchestrator.object(&ObjectKey { kind: kind.to_owned(), id: name.to_owned() }).await?
         }
@@ -213,7 +213,7 @@ pub(super) async fn find_object(
 
     let what =
         || format!("no {kind} has the name or ID {name:?}; `raft-kv state ls {kind}` lists them");
-    found.ok_or_else(|| Failure::not_found(what()))
+    object.ok_or_else(|| Failure::not_found(what()))
 }
 
 fn spec_of(content: &ContentArgs) -> Result<Option<Bytes>, Failure> {

@@ -170,6 +170,7 @@ mod tests {
                 TxnOpResponse::Txn(inner),
             ],
         };
+
         assert_eq!(
             response_text(&response),
             "SUCCESS\n  put (was v)\n  put\n  get 1\n  k\tv\n  FAILURE\n    del 1\n"
@@ -193,13 +194,19 @@ mod tests {
         let blocks: Vec<&str> = section.split("```").skip(1).step_by(2).collect();
         let [text, json] = blocks[..] else { panic!("{} examples", blocks.len()) };
         let text = parse(text.trim_start().as_bytes()).unwrap();
-        assert_eq!((text.compares.len(), text.success.len(), text.failure.len()), (2, 2, 1));
+        assert_eq!(text.compares.len(), 2);
+        assert_eq!(text.success.len(), 2);
+        assert_eq!(text.failure.len(), 1);
         let json = parse(json.trim_start_matches("json").as_bytes()).unwrap();
-        assert_eq!((json.compares.len(), json.success.len(), json.failure.len()), (2, 2, 2));
+        assert_eq!(json.compares.len(), 2);
+        assert_eq!(json.success.len(), 2);
+        assert_eq!(json.failure.len(), 2);
 
         let (_, example) = crate::args::TXN_HELP.split_once("\n\n").unwrap();
         let help = parse(example.rsplit_once("\n\n").unwrap().0.as_bytes()).unwrap();
-        assert_eq!((help.compares.len(), help.success.len(), help.failure.len()), (2, 2, 1));
+        assert_eq!(help.compares.len(), 2);
+        assert_eq!(help.success.len(), 2);
+        assert_eq!(help.failure.len(), 1);
     }
 
     #[test]

@@ -83,6 +83,7 @@ mod tests {
             {"request_put":{"key":"azI=","ignore_value":true}},{"request_delete_range":{"key":"dC8=","range_end":"dDA="}}],
           "failure":[{"request_range":{"key":"aw==","limit":3}},
             {"request_txn":{"success":[{"request_range":{"key":"Yg==","range_end":"AA=="}}]}}]}"#;
+
         assert_eq!(parse(json.as_bytes()), Ok(same));
         assert_eq!(parse(b"{}"), Ok(Txn::default()));
     }

@@ -73,6 +73,7 @@ fn manifest_of_kubeadm_works() {
     check(&words(KUBEADM), EXISTING, expect);
     let with_token = translate(&words(KUBEADM), WITH_TOKEN).unwrap();
     assert!(with_token.contains(&"--join=10.0.0.1:2380".to_owned()), "{with_token:?}");
+
     // Before version 1.34.
     let older = KUBEADM
         .replace(
@@ -81,6 +82,7 @@ fn manifest_of_kubeadm_works() {
         )
         .replace("--watch-progress", "--experimental-watch-progress");
     check(&words(&older), NEW, expect);
+
     assert_eq!(without_effect(&words(KUBEADM)), ["feature-gates", "snapshot-count"]);
 }
 
@@ -137,6 +139,7 @@ fn environment_of_a_chart_works() {
     let (options, unknown) = parse_environment(variables);
     assert_eq!(unknown, ["ETCD_ON_K8S", "ETCD_CLUSTER_DOMAIN"]);
     assert!(options.contains_key("socket-reuse-port"));
+
     let addrs = [0, 1, 2].map(|number| format!("etcd-{number}.db.local:2380"));
     let expect = format!(
         "--name=etcd-1 --data-dir=/bitnami/etcd/data --etcd-addr=off \
@@ -185,6 +188,7 @@ unknown: 1
                   --etcd-cert=c --etcd-key=k --client-ca=ca --compat-client-cert-auth=true \
                   --auto-compaction-retention=8h \
                   --watch-progress-notify-interval=5000000000ns --log=error,raft=debug,audit=debug";
+
     check(&options, Machine { has_token: true, ..EXISTING }, expect);
     check_problems(
         &options,

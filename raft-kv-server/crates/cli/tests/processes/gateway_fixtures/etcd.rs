@@ -34,11 +34,12 @@ impl RealEtcd {
         .expect("etcd is built");
         let client = Client::builder(TokioExecutor::new()).build_http();
         let mut etcd = Self { process: spawn(command), url, client, _dir: temp_dir };
+
         let begun = Instant::now();
         while begun.elapsed() < LIMIT {
             etcd.process.check_running().unwrap();
             match etcd.try_post("/v3/maintenance/status", "{}").await {
-                Some(answer) if answer.status == 200 => return etcd,
+                Some(response) if response.status == 200 => return etcd,
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
@@ -46,8 +47,9 @@ impl RealEtcd {
     }
 
     pub async fn post(&self, path: &str, body: &str) -> HttpResponse {
-        let asked = tokio::time::timeout(Duration::from_secs(30), self.try_post(path, body)).await;
-        asked
+        let response =
+            tokio::time::timeout(Duration::from_secs(30), self.try_post(path, body)).await;
+        response
             .expect("etcd responds in time")
             .unwrap_or_else(|| panic!("etcd closed the connection for {path} {body}"))
     }
@@ -57,12 +59,14 @@ impl RealEtcd {
             .body(Body::from(body.to_owned()))
             .expect("one");
         let response = self.client.request(request).await.ok()?;
+
         let status = response.status().as_u16();
         let content_type = response
             .headers()
             .get("content-type")
             .map_or("application/json", |value| value.to_str().expect("text"));
         let content_type = content_type.to_owned();
+
         // These streams stay open, so only their first line is compared.
         let endless = path.ends_with("/watch") || path.ends_with("/observe");
         let mut incoming = response.into_body();
@@ -74,6 +78,7 @@ impl RealEtcd {
                 break;
             }
         }
+
         Some(HttpResponse { status, content_type, body })
     }
 }

@@ -41,11 +41,13 @@ impl FakeResponse {
         if theirs.is_parse_error() || theirs.body.is_empty() {
             return Self::Stream(vec![]);
         }
+
         let lines = theirs.lines();
         let refused = |code: &Value, text: &Value| {
             let code = Code::from(i32::try_from(code.as_i64().expect("a number")).expect("a code"));
             Status::new(code, text.as_str().expect("text"))
         };
+
         match &lines[0] {
             line if line["code"].is_number() => {
                 Self::Refuse(refused(&line["code"], &line["message"]))
@@ -155,7 +157,7 @@ impl FakeServices {
             }
             other => panic!("{other:?} does not apply to a stream"),
         };
-        Ok(Response::new(Box::pin(stream::iter(list).map(|answer| answer.map(made)))))
+        Ok(Response::new(Box::pin(stream::iter(list).map(|response| response.map(made)))))
     }
 
     fn respond_to_stream<Q, A>(
@@ -172,22 +174,25 @@ impl FakeServices {
         if !matches!(self.response, FakeResponse::Echo) {
             return self.answers();
         }
+
         let (requests, over, mut messages) =
             (self.requests.clone(), self.over.clone(), request.into_inner());
-        let (answer, answers) = mpsc::channel(1);
+        let (response, responses) = mpsc::channel(1);
+
         tokio::spawn(async move {
             while let Ok(Some(message)) = messages.message().await {
                 requests
                     .lock()
                     .push((call.to_owned(), serde_json::to_value(&message).expect("JSON")));
-                if answer.send(Ok(echo(message))).await.is_err() {
+                if response.send(Ok(echo(message))).await.is_err() {
                     break;
                 }
             }
             over.send_replace(true);
         });
-        Ok(Response::new(Box::pin(stream::unfold(answers, |mut answers| async move {
-            Some((answers.recv().await?, answers))
+
+        Ok(Response::new(Box::pin(stream::unfold(responses, |mut responses| async move {
+            Some((responses.recv().await?, responses))
         }))))
     }
 }

@@ -42,10 +42,10 @@ impl HttpResponse {
 
     /// Whether etcd's gateway rejected the JSON itself.
     pub fn is_parse_error(&self) -> bool {
-        let words = ["proto:", "invalid character ", "unexpected EOF"];
+        let args = ["proto:", "invalid character ", "unexpected EOF"];
         let lines = self.lines();
         let text = lines.first().and_then(|line| line["message"].as_str()).unwrap_or_default();
-        words.iter().any(|word| text.starts_with(word))
+        args.iter().any(|word| text.starts_with(word))
     }
 }
 

@@ -40,6 +40,7 @@ fn listening_sockets(pid: u32) -> BTreeSet<String> {
             target.to_str().and_then(|name| name.strip_prefix("socket:[")?.strip_suffix(']'));
         own.extend(inode.map(str::to_owned));
     }
+
     let mut found = BTreeSet::new();
     for kind in ["tcp", "tcp6", "udp", "udp6", "udplite", "udplite6", "raw", "raw6", "unix"] {
         let Ok(table) = std::fs::read_to_string(format!("/proc/{pid}/net/{kind}")) else {
@@ -112,6 +113,7 @@ fn tls_1_2_hello() -> Vec<u8> {
 /// Messages in plain text or in unsupported protocols.
 fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
+
     // The HEADERS frame of a gRPC request, with HPACK literals.
     let mut headers = vec![0x83, 0x86];
     for (name, value) in [
@@ -126,6 +128,7 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
             headers.extend(text.as_bytes());
         }
     }
+
     let len = u8::try_from(headers.len()).unwrap();
     let grpc = [
         &preface[..],
@@ -176,16 +179,19 @@ fn check_udp(quic: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(LIMIT)).unwrap();
     socket.connect(quic).unwrap();
+
     for (_, bytes) in invalid_messages() {
         socket.send(&bytes).unwrap();
         let mut padded = bytes;
         padded.resize(1200, 0);
         socket.send(&padded).unwrap();
     }
+
     // A packet with an unknown QUIC version. Its response arrives after all others.
     let mut probe =
         vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 8, 8, 7, 6, 5, 4, 3, 2, 1];
     probe.resize(1200, 0);
+
     wait_for("the server sends a version negotiation", || {
         socket.send(&probe).unwrap();
         let mut received = [0; 2048];
@@ -246,6 +252,7 @@ impl CertificateIssuer<'_> {
 fn params(subject: &Subject, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
     let mut params = CertificateParams::new(vec!["raft-kv".into(), "localhost".into()]).unwrap();
     params.distinguished_name = DistinguishedName::new();
+
     let name = &mut params.distinguished_name;
     if subject.role == Role::Client {
         name.push(DnType::CommonName, subject.name.as_str());
@@ -255,15 +262,17 @@ fn params(subject: &Subject, change: impl FnOnce(&mut CertificateParams)) -> Cer
     }
     name.push(DnType::OrganizationalUnitName, subject.role.as_str());
     name.push(DnType::OrganizationName, subject.cluster.to_string());
+
     let now = time::OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) =
-        (now - time::Duration::hours(1), now + time::Duration::days(1));
+    params.not_before = now - time::Duration::hours(1);
+    params.not_after = now + time::Duration::days(1);
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if subject.role == Role::Manager {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
+
     change(&mut params);
     params
 }
@@ -285,6 +294,7 @@ fn certificates(
     let files =
         |name: &str| raft_kv::certificates::read_credentials_in(&recorded.path(name)).unwrap();
     let (member, tester, worker) = (recorded.credentials(0), files("tester"), files("worker"));
+
     let subject = |identity: Identity, name: &str| Subject {
         cluster: identity.cluster,
         node: identity.node,
@@ -295,6 +305,7 @@ fn certificates(
     let one = subject(of(&member), "");
     let alice = subject(of(&tester), "tester");
     let unknown = Subject { node: NodeId(0x77), ..one.clone() };
+
     let now = SystemTime::now();
     let keys = vec![(one.node, &member.key[..]), (alice.node, &tester.key[..])];
     let ours = CertificateIssuer { root, now, keys };
@@ -305,6 +316,7 @@ fn certificates(
         chain: [&shown.chain[..], &[more.to_vec()]].concat(),
         ..shown.clone()
     };
+
     // A client that uses its own certificate as if it were an authority.
     let below = {
         let signer = KeyPair::try_from(&tester.key[..]).unwrap();
@@ -318,17 +330,20 @@ fn certificates(
             key: own.der().to_vec(),
         }
     };
+
     let self_signed = {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = params(&one, |_| {}).self_signed(&key).unwrap();
         PresentedCertificate { chain: vec![cert.der().to_vec()], key: key.serialize_der() }
     };
+
     let as_root = PresentedCertificate {
         chain: vec![root.cert_der().to_vec()],
         key: NodeKey::generate().der().to_vec(),
     };
     let long_ago = now - Duration::from_secs(100 * 86_400);
     use ExtendedKeyUsagePurpose::{CodeSigning, ServerAuth};
+
     vec![
         ("a member's own", Some(PresentedCertificate::from(&member)), MEMBER_ACCESS),
         ("a client's own", Some(PresentedCertificate::from(&tester)), CLIENT_ACCESS),
@@ -443,6 +458,7 @@ fn check_certificates(
                 all.push((what, name, expect, tokio::spawn(outcome)));
             }
         }
+
         assert!(all.len() > 100);
         for (what, place, expect, outcome) in all {
             let outcome = outcome.await.unwrap();
@@ -460,10 +476,12 @@ fn check_certificates(
 fn ports_accept_only_tls_1_3_with_valid_certificates() {
     let mut recorded = RecordedCluster::new();
     recorded.cli(0, &["put", "k", VALUE], false);
+
     let out = recorded.path("gone").to_str().unwrap().to_owned();
     recorded.cli(0, &["cert", "issue", "gone", "--out", &out], false);
     let removed = raft_kv::certificates::read_credentials_in(&recorded.path("gone")).unwrap();
     recorded.cli(0, &["node", "rm", "gone"], false);
+
     for member in [0, 1] {
         let (quic, tcp) = ports(&recorded, member);
         for (what, bytes) in invalid_messages() {
@@ -475,10 +493,12 @@ fn ports_accept_only_tls_1_3_with_valid_certificates() {
             tcp,
             certificates(&recorded, &PresentedCertificate::from(&removed)),
         );
-        let got = recorded.with_files(member, "tester", &["get", "k"], &[]);
-        assert_eq!(got["count"], 1, "the member still serves requests: {got}");
+
+        let output = recorded.with_files(member, "tester", &["get", "k"], &[]);
+        assert_eq!(output["count"], 1, "the member still serves requests: {output}");
         assert_eq!(ports(&recorded, member), (quic, tcp));
     }
+
     check_impostor(&mut recorded);
 }
 
@@ -489,9 +509,9 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     let theirs = RootKey::generate(ClusterId(0xc1), now);
     let is = recorded.credentials(1).identity().unwrap();
     let true_root = recorded.root.cert_der().to_vec();
-    let made = |node, role, name: &str| {
+    let issue_certificate = |node, role, name: &str| {
         let issuer = CertificateIssuer { root: &theirs, now, keys: Vec::new() };
-        let shown = issuer.issue(&Subject {
+        let certificate = issuer.issue(&Subject {
             cluster: is.cluster,
             node,
             role,
@@ -501,12 +521,12 @@ fn check_impostor(recorded: &mut RecordedCluster) {
         // The attacker's listener accepts every client, so only the connecting side can reject the
         // connection.
         let roots = vec![true_root.clone(), theirs.cert_der().to_vec()];
-        Credentials { chain: shown.chain, key: shown.key, roots, ..Default::default() }
+        Credentials { chain: certificate.chain, key: certificate.key, roots, ..Default::default() }
     };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let guard = runtime.enter();
-    let trust = LiveTrust::new(made(is.node, Role::Manager, "")).unwrap();
+    let trust = LiveTrust::new(issue_certificate(is.node, Role::Manager, "")).unwrap();
     let fake = Endpoint::bind(free_address().parse().unwrap(), trust).unwrap();
     drop(guard);
     let relay = recorded.capture.relay(Protocol::Udp, "impostor", fake.local_addr());
@@ -533,18 +553,18 @@ fn check_impostor(recorded: &mut RecordedCluster) {
         &out,
         "--json",
     ];
-    for words in [&get[..], &put, &enrol] {
+    for args in [&get[..], &put, &enrol] {
         let before = recorded.capture.recorded_bytes("impostor");
-        let ended = raft_kv(words);
-        assert!(ended.code != Some(0) && ended.stderr.contains("certificate"), "{ended:?}");
+        let output = raft_kv(args);
+        assert!(output.code != Some(0) && output.stderr.contains("certificate"), "{output:?}");
         assert!(
             recorded.capture.recorded_bytes("impostor") > before + 1200,
             "the client has connected"
         );
     }
     let join = new_member("three", &["--etcd-addr", "off", "--token-file", &token, "--join", &at]);
-    let ended = Member::start_command(join, &recorded.path("three")).unwrap_err();
-    assert!(ended.code != Some(0) && ended.stderr.contains("certificate"), "{ended:?}");
+    let error = Member::start_command(join, &recorded.path("three")).unwrap_err();
+    assert!(error.code != Some(0) && error.stderr.contains("certificate"), "{error:?}");
 
     // The other member, which tries to reach the killed one.
     let mut lost = recorded.members.remove(1);
@@ -561,7 +581,7 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     assert!(!came, "a client accepted the false server");
     // A client that trusts the attacker's root can connect. This proves that the listener works and
     // the others rejected it.
-    let own = made(NodeId(5), Role::Client, "friend");
+    let own = issue_certificate(NodeId(5), Role::Client, "friend");
     let endpoints = [at];
     let friend =
         runtime.block_on(MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client));

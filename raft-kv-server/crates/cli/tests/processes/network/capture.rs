@@ -142,27 +142,29 @@ async fn forward_udp(
     target: Arc<Mutex<SocketAddr>>,
     log: FlowLog,
 ) {
-    let mut known: Vec<(SocketAddr, Arc<UdpSocket>, usize)> = Vec::new();
+    let mut flows: Vec<(SocketAddr, Arc<UdpSocket>, usize)> = Vec::new();
     let mut buffer = vec![0; 65_536];
+
     loop {
         // The operating system reports an error if the other end does not exist. The relay ignores
         // it, as a network would.
         let Ok((count, from)) = front.recv_from(&mut buffer).await else { continue };
-        if !known.iter().any(|(addr, ..)| *addr == from) {
-            let back = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        if !flows.iter().any(|(addr, ..)| *addr == from) {
+            let upstream = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
             let flow = log.begin(Protocol::Udp, name);
-            known.push((from, back.clone(), flow));
+            flows.push((from, upstream.clone(), flow));
             let (front, log) = (front.clone(), log.clone());
             tokio::spawn(async move {
                 let mut buffer = vec![0; 65_536];
                 loop {
-                    let Ok((count, _)) = back.recv_from(&mut buffer).await else { continue };
+                    let Ok((count, _)) = upstream.recv_from(&mut buffer).await else { continue };
                     log.note(flow, Direction::ToClient, &buffer[..count]);
                     let _ = front.send_to(&buffer[..count], from).await;
                 }
             });
         }
-        let (_, back, flow) = known.iter().find(|(addr, ..)| *addr == from).expect("just added");
+
+        let (_, back, flow) = flows.iter().find(|(addr, ..)| *addr == from).expect("just added");
         log.note(*flow, Direction::ToServer, &buffer[..count]);
         let to = *target.lock();
         let _ = back.send_to(&buffer[..count], to).await;

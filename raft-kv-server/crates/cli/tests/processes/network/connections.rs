@@ -82,6 +82,7 @@ pub fn accept_any_server(shown: Option<&PresentedCertificate>) -> rustls::Client
         .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyServer(provider.clone())));
+
     match shown {
         Some(shown) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(shown.key.clone()));
@@ -146,25 +147,25 @@ pub async fn send_over(
 
 /// The status code and body of a response.
 pub async fn read_response(
-    answer: impl Future<Output = hyper::Result<Response<Incoming>>>,
+    reply: impl Future<Output = hyper::Result<Response<Incoming>>>,
 ) -> hyper::Result<(StatusCode, String)> {
-    let response = answer.await?;
+    let response = reply.await?;
     let code = response.status();
     let body = response.into_body().collect().await?.to_bytes();
     Ok((code, String::from_utf8_lossy(&body).into_owned()))
 }
 
-/// Drives `connection` until `answer` is complete. One task has to drive both. If another task's
+/// Drives `connection` until `response` is complete. One task has to drive both. If another task's
 /// connection breaks at the moment of a request, hyper loses the request and the caller waits
 /// forever (hyper issue 4122).
-pub async fn drive_connection<T>(connection: impl Future, answer: impl Future<Output = T>) -> T {
-    let mut answer = pin!(answer);
+pub async fn drive_connection<T>(connection: impl Future, response: impl Future<Output = T>) -> T {
+    let mut response = pin!(response);
     tokio::select! {
         biased;
-        outcome = &mut answer => return outcome,
+        outcome = &mut response => return outcome,
         _ = connection => {}
     }
-    answer.await
+    response.await
 }
 
 /// A GET request for a page.

@@ -31,6 +31,7 @@ pub fn check(flow: &Flow) -> Result<(), String> {
 /// Checks one direction of a TLS connection: a single hello, followed by encrypted records.
 fn check_records(mut rest: &[u8], hello: u8) -> Result<(), String> {
     let mut hellos = 0;
+
     while !rest.is_empty() {
         // A closed connection may end in the middle of a record.
         if rest.len() < 5 {
@@ -40,11 +41,13 @@ fn check_records(mut rest: &[u8], hello: u8) -> Result<(), String> {
                 Err(format!("{rest:x?} at the end"))
             };
         }
+
         let (kind, version, len) = (rest[0], big_endian(&rest[1..3]), big_endian(&rest[3..5]));
         if !(0x0301..=0x0303).contains(&version) || len == 0 || len > 16_384 + 256 {
             return Err(format!("no TLS record: {:x?}", &rest[..rest.len().min(40)]));
         }
         let Some(body) = rest.get(5..5 + len) else { return Ok(()) };
+
         match kind {
             HANDSHAKE if hellos == 0 => {
                 if body[0] != hello {
@@ -68,6 +71,7 @@ fn check_records(mut rest: &[u8], hello: u8) -> Result<(), String> {
 fn check_hello(hello: &[u8], kind: u8) -> Result<(), String> {
     let cut = || "a hello that is cut short".to_owned();
     let take = |at: usize, len: usize| hello.get(at..at + len).ok_or_else(cut);
+
     // Skips the version, the random value and the session ID.
     let mut at = 35 + big_endian(take(34, 1)?);
     if kind == CLIENT_HELLO {
@@ -76,6 +80,7 @@ fn check_hello(hello: &[u8], kind: u8) -> Result<(), String> {
     } else {
         at += 3;
     }
+
     let end = at + 2 + big_endian(take(at, 2)?);
     at += 2;
     while at < end {
@@ -97,25 +102,27 @@ fn check_datagrams(flow: &Flow) -> Result<(), String> {
     if matches!(&flow.pieces[..], [(Direction::ToServer, byte)] if byte[..] == [0]) {
         return Ok(());
     }
+
     for (index, (way, bytes)) in flow.pieces.iter().enumerate() {
         let first = *bytes.first().ok_or("an empty datagram")?;
-        let shown = || format!("{:x?}", &bytes[..bytes.len().min(40)]);
+        let hex_prefix = || format!("{:x?}", &bytes[..bytes.len().min(40)]);
         // The second bit is random once both ends know each other. A stateless reset looks like a
         // short packet.
         if first & 0x80 == 0 {
             if index == 0 || bytes.len() < 21 {
-                return Err(format!("no QUIC: {}", shown()));
+                return Err(format!("no QUIC: {}", hex_prefix()));
             }
             continue;
         }
+
         if bytes.get(1..5).map(big_endian) != Some(1) {
-            return Err(format!("not version 1: {}", shown()));
+            return Err(format!("not version 1: {}", hex_prefix()));
         }
         match (first >> 4) & 3 {
             0 if index == 0
                 && (*way != Direction::ToServer || bytes.len() < 1200 || first & 0x40 == 0) =>
             {
-                return Err(format!("a first datagram that is none: {}", shown()));
+                return Err(format!("a first datagram that is none: {}", hex_prefix()));
             }
             0 => {}
             1 => return Err("early data".into()),
@@ -136,6 +143,7 @@ fn payloads(flow: &Flow) -> Vec<Vec<u8>> {
             .map(|(_, bytes)| bytes.get(9..).unwrap_or_default().to_vec())
             .collect();
     }
+
     let mut all = Vec::new();
     for stream in [flow.stream(Direction::ToServer), flow.stream(Direction::ToClient)] {
         let mut rest = &stream[..];
@@ -175,6 +183,7 @@ pub fn check_randomness(flow: &Flow) -> Result<(), String> {
             }
         }
     }
+
     if total < 16_384 {
         return Ok(());
     }

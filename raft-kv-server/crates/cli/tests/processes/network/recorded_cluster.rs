@@ -64,9 +64,11 @@ impl RecordedCluster {
         for password in PASSWORDS {
             secrets.add("a password", password);
         }
+
         let temp_dir = tempfile::tempdir().unwrap();
         let (root, [cert, key]) = known_root(temp_dir.path());
         secrets.add_key("the first root's key", root.key_der());
+
         let mut recorded = Self {
             temp_dir,
             capture: Capture::new(),
@@ -105,9 +107,9 @@ impl RecordedCluster {
         self.members.push(RelayedMember { member, quic, tcp });
     }
 
-    pub fn record(&mut self, words: &[&str], shows: bool, ended: &CommandOutput) {
+    pub fn record(&mut self, args: &[&str], shows: bool, ended: &CommandOutput) {
         let what =
-            words.iter().filter(|word| word.len() < 24).copied().collect::<Vec<_>>().join(" ");
+            args.iter().filter(|word| word.len() < 24).copied().collect::<Vec<_>>().join(" ");
         let to = if shows { &mut self.shown } else { &mut self.printed };
         to.push((format!("the answer of {what}"), ended.stdout.clone()));
         self.printed.push((format!("the log of {what}"), ended.stderr.clone()));
@@ -115,25 +117,25 @@ impl RecordedCluster {
 
     pub fn run(
         &mut self,
-        words: &[&str],
+        args: &[&str],
         more: &[&str],
         shows: bool,
         input: &[u8],
     ) -> CommandOutput {
-        let mut command = command(words);
+        let mut command = command(args);
         command.arg("--json").args(more).env("RUST_LOG", "trace");
         if let Some(key) = &self.unlock {
             command.env(UNLOCK, key);
         }
-        let ended = run(command, input);
-        self.record(words, shows, &ended);
-        ended
+        let output = run(command, input);
+        self.record(args, shows, &output);
+        output
     }
 
     /// Sends a command to a member through its relay, with the member's own certificate.
-    pub fn cli(&mut self, member: usize, words: &[&str], shows: bool) -> Value {
+    pub fn cli(&mut self, member: usize, args: &[&str], shows: bool) -> Value {
         let at = self.members[member].member.data_dir.to_str().unwrap().to_owned();
-        run_until_done(|| self.run(words, &["--data-dir", &at], shows, &[])).json()
+        run_until_done(|| self.run(args, &["--data-dir", &at], shows, &[])).json()
     }
 
     /// Sends a command to a member through its relay, with the three certificate files in a
@@ -142,11 +144,11 @@ impl RecordedCluster {
         &mut self,
         member: usize,
         dir_name: &str,
-        words: &[&str],
+        args: &[&str],
         input: &[u8],
     ) -> Value {
         let (addr, dir) = (self.addr_for(member, dir_name), self.path(dir_name));
-        self.run(words, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
+        self.run(args, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
     }
 
     /// The relay through which the node with this name reaches a member.
@@ -190,12 +192,13 @@ fn add_nodes(recorded: &mut RecordedCluster) {
     let token = text_field(&recorded.cli(0, &["token", "create", "manager"], true), "token");
     let addr = recorded.members[0].quic.addr.to_string();
     let file = token_file(recorded.temp_dir.path(), &token);
-    let words = ["--token-file", &file, "--join", &addr];
-    recorded.start("two", "quic of two", "client listener of two", &words);
+    let args = ["--token-file", &file, "--join", &addr];
+    recorded.start("two", "quic of two", "client listener of two", &args);
     recorded.secrets.add_token("a manager's token", &token);
+
     for (role, name) in [("client", "tester"), ("worker", "worker")] {
-        let words = ["token", "create", role, "--label", "marked"];
-        let token = text_field(&recorded.cli(1, &words, true), "token");
+        let args = ["token", "create", role, "--label", "marked"];
+        let token = text_field(&recorded.cli(1, &args, true), "token");
         recorded.secrets.add_token(&format!("a {role}'s token"), &token);
         let (addr, out) = (recorded.addr_for(1, name), recorded.path(name));
         let more = [
@@ -210,6 +213,7 @@ fn add_nodes(recorded: &mut RecordedCluster) {
         ];
         recorded.run(&["enroll"], &more, false, token.as_bytes()).json();
     }
+
     recorded.record_private_keys();
     recorded.record_data_keys();
 }

@@ -85,6 +85,7 @@ pub fn encodings(secret: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         // The format in which `Debug` prints bytes.
         ("as a list", listed.join(", ").into_bytes()),
     ];
+
     for (shift, unclear) in [(0, 0), (1, 2), (2, 3)] {
         // The offset of the secret within a base64 group is not known. Characters that also depend
         // on the neighboring bytes are left out.
@@ -110,11 +111,11 @@ impl Scanner {
     pub fn find(&self, bytes: &[u8]) -> Option<&str> {
         for at in 0..bytes.len().saturating_sub(1) {
             let begins = usize::from(bytes[at]) << 8 | usize::from(bytes[at + 1]);
-            let found = self.by_prefix[begins]
+            let needle = self.by_prefix[begins]
                 .iter()
                 .find(|one| bytes[at..].starts_with(&self.needles[**one].1));
-            if let Some(found) = found {
-                return Some(&self.needles[*found].0);
+            if let Some(needle) = needle {
+                return Some(&self.needles[*needle].0);
             }
         }
         None

@@ -26,7 +26,7 @@ type ParamsChange = Box<dyn Fn(&mut CertificateParams)>;
 struct SigningCase {
     what: &'static str,
     request: Vec<u8>,
-    refused: Option<&'static str>,
+    rejection: Option<&'static str>,
 }
 
 fn request(change: impl Fn(&mut CertificateParams)) -> Vec<u8> {
@@ -143,6 +143,7 @@ fn excessive_requests(cluster: ClusterId) -> Vec<(&'static str, ParamsChange)> {
 /// Invalid requests. Requests that exceed the maximum frame size are tested elsewhere.
 fn invalid_requests() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let good = request(|_| {});
+
     let mut unsigned = good.clone();
     *unsigned.last_mut().unwrap() ^= 1;
     let huge = request(|it| {
@@ -150,14 +151,17 @@ fn invalid_requests() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         it.subject_alt_names.extend(names);
     });
     assert!((MAX_CSR_BYTES..MAX_JOIN_FRAME_BYTES).contains(&huge.len()));
+
     let mut other_key = good.clone();
     // Changes the public key inside the request, not its signature.
     let at = good.windows(4).position(|part| part == [3, 0x42, 0, 4]).unwrap() + 10;
     other_key[at] ^= 1;
+
     let of_kind = |kind| {
         let key = KeyPair::generate_for(kind).unwrap();
         CertificateParams::default().serialize_request(&key).unwrap().der().to_vec()
     };
+
     vec![
         ("nothing at all", vec![], "can't be read"),
         ("text", "\u{ff}\u{fe} not a request".as_bytes().to_vec(), "can't be read"),
@@ -173,14 +177,17 @@ fn invalid_requests() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 
 fn signing_cases(cluster: ClusterId) -> Vec<SigningCase> {
     let greedy = excessive_requests(cluster).into_iter();
-    let granted =
-        greedy.map(|(what, change)| SigningCase { what, request: request(change), refused: None });
-    let refused = invalid_requests().into_iter();
+    let granted = greedy.map(|(what, change)| SigningCase {
+        what,
+        request: request(change),
+        rejection: None,
+    });
+    let invalid = invalid_requests().into_iter();
     granted
-        .chain(refused.map(|(what, request, why)| SigningCase {
+        .chain(invalid.map(|(what, request, why)| SigningCase {
             what,
             request,
-            refused: Some(why),
+            rejection: Some(why),
         }))
         .collect()
 }
@@ -206,9 +213,11 @@ fn check_leaf(
 ) {
     // The parser is strict: every field must appear exactly once, and no others.
     let is = Identity::from_cert(leaf).unwrap_or_else(|error| panic!("{what}: {error}"));
-    assert_eq!((is.cluster, is.role), (cluster, role), "{what}");
+    assert_eq!(is.cluster, cluster, "{what}");
+    assert_eq!(is.role, role, "{what}");
     assert_eq!(client_name_of(leaf), (role == Role::Client).then(|| name.to_owned()), "{what}");
     assert_ne!(is.node.0, 0xa1, "{what}: the requested ID was used");
+
     let (_, cert) = X509Certificate::from_der(leaf).unwrap();
     assert!(!cert.is_ca(), "{what}");
     let usage = cert.extended_key_usage().unwrap().unwrap().value;
@@ -217,6 +226,7 @@ fn check_leaf(
         "{what}"
     );
     assert_eq!(cert.key_usage().unwrap().unwrap().value.flags, 1, "{what}");
+
     let names = cert.subject_alternative_name().unwrap().unwrap();
     let names: Vec<String> = names
         .value
@@ -230,6 +240,7 @@ fn check_leaf(
         .collect();
     assert_eq!(names, hosts, "{what}");
     assert_eq!(extensions(leaf), extensions(plain), "{what}");
+
     let lasts = |leaf: &[u8]| {
         certificate_validity(leaf).map(|(from, until)| until.duration_since(from).unwrap()).unwrap()
     };
@@ -241,9 +252,9 @@ fn check_leaf(
 /// member, it is the certificate with its addresses.
 async fn send(at: &[String], token: &JoinToken, bytes: Bytes) -> Result<Bytes, String> {
     let dialer = MemberConnection::join(at, token).await.map_err(|error| error.to_string())?;
-    let answer = dialer.call(bytes).await.map_err(|error| error.to_string())?;
+    let response = dialer.call(bytes).await.map_err(|error| error.to_string())?;
     let (_, reply) =
-        ServiceResult::from_bytes(answer).unwrap().map_err(|error| error.to_string())?;
+        ServiceResult::from_bytes(response).unwrap().map_err(|error| error.to_string())?;
     match reply {
         Response::Trust(CaResponse::Certificate { chain, .. }) => Ok(chain[0].clone()),
         Response::Joined(joined) => Ok(joined.chain.last().unwrap().clone()),
@@ -274,21 +285,25 @@ fn certificates_ignore_the_values_in_requests() {
     let mut recorded = RecordedCluster::new();
     let at = vec![recorded.members[0].quic.addr.to_string()];
     let cluster: ClusterId = recorded.members[0].member.cluster.parse().unwrap();
+
     let mut tokens = Vec::new();
     for role in [Role::Client, Role::Worker, Role::Manager] {
-        let words = ["token", "create", role.as_str()];
-        let token = text_field(&recorded.cli(0, &words, true), "token");
+        let args = ["token", "create", role.as_str()];
+        let token = text_field(&recorded.cli(0, &args, true), "token");
         tokens.push((role, token.parse::<JoinToken>().unwrap()));
     }
     let nodes = |recorded: &mut RecordedCluster| {
         recorded.cli(0, &["node", "ls"], false)["nodes"].as_array().unwrap().len()
     };
+
     block_on(check_enrollments(&at, cluster, Role::Client, &tokens[0].1));
     let before = nodes(&mut recorded);
     block_on(check_names_and_sizes(&at, &tokens));
     block_on(check_joins(&at, &tokens[2].1));
     assert_eq!(nodes(&mut recorded), before, "rejected requests create no node");
+
     check_certified_nodes(&recorded, cluster);
+
     // One more manager. Its certificate contains its advertised address and no other host.
     let join =
         join_request(&tokens[2].1, "late", "127.0.0.9:1", excessive_manager_request(cluster));
@@ -301,12 +316,14 @@ fn certificates_ignore_the_values_in_requests() {
         "[127, 0, 0, 1]",
         &format!("{:?}", 1u128.to_be_bytes()),
     ];
+
     let leaf = leaf.unwrap();
     let expect: Vec<_> =
         extensions(&own).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
-    let found: Vec<_> =
+    let other_extensions: Vec<_> =
         extensions(&leaf).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
-    assert_eq!(found, expect);
+    assert_eq!(other_extensions, expect);
+
     check_leaf("a manager", &leaf, cluster, Role::Manager, "", &hosts, &leaf);
     check_leaf("a manager without hosts", &own, cluster, Role::Manager, "", &["raft-kv"], &own);
     recorded.cli(0, &["member", "rm", "late"], false);
@@ -329,12 +346,12 @@ async fn check_enrollments(at: &[String], cluster: ClusterId, role: Role, token:
     let plain = send(at, token, enroll_request(token, NodeKey::generate().request(), "plain"))
         .await
         .unwrap();
-    for (number, SigningCase { what, request, refused }) in
+    for (number, SigningCase { what, request, rejection }) in
         signing_cases(cluster).into_iter().enumerate()
     {
         let name = format!("asks-{role}-{number}");
         let outcome = send_with_retry(at, token, enroll_request(token, request, &name)).await;
-        match refused {
+        match rejection {
             None => {
                 let leaf = outcome.unwrap_or_else(|why| panic!("{what}: {why}"));
                 check_leaf(what, &leaf, cluster, role, &name, &["raft-kv"], &plain);
@@ -363,12 +380,15 @@ async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
         let outcome = send_with_retry(at, client, enroll_request(client, good(), name)).await;
         assert_rejected(&format!("the name {:.20?}", name), &outcome, "name");
     }
+
     let outcome = send_with_retry(at, manager, enroll_request(manager, good(), "x")).await;
     assert_rejected("a manager's token", &outcome, "it is for members");
+
     // A frame of 1 MiB, which a member must not buffer for an unknown sender.
     let outcome =
         send_with_retry(at, client, enroll_request(client, vec![0x30; 1024 * 1024], "huge")).await;
     assert!(outcome.is_err(), "a request of 1 MiB was accepted");
+
     // A name that is not valid UTF-8.
     let mut bytes = enroll_request(client, good(), "name-in-bytes").to_vec();
     let at_name = bytes.windows(13).position(|part| part == b"name-in-bytes").unwrap();
@@ -427,6 +447,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
     let at = vec![recorded.members[0].quic.addr.to_string()];
     let tester = raft_kv::certificates::read_credentials_in(&recorded.path("tester")).unwrap();
     let was = tester.identity().unwrap();
+
     block_on(async {
         let manager = Client::connect(&at, recorded.credentials(0)).await.unwrap();
         let issue = async |name: &str, request: Vec<u8>| {
@@ -435,15 +456,16 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
                 .await;
             issued.map(|(chain, _)| chain[0].clone()).map_err(|error| error.to_string())
         };
+
         let plain = issue("plain", NodeKey::generate().request()).await.unwrap();
         let huge = [&request(|_| {})[..], &vec![0; 1024 * 1024]].concat();
-        let more = SigningCase { what: "1 MiB", request: huge, refused: Some("too large") };
-        for SigningCase { what, request, refused } in
+        let more = SigningCase { what: "1 MiB", request: huge, rejection: Some("too large") };
+        for SigningCase { what, request, rejection } in
             signing_cases(cluster).into_iter().chain([more])
         {
             let name = "for-other";
             let outcome = issue(name, request).await;
-            match refused {
+            match rejection {
                 None => check_leaf(
                     what,
                     &outcome.unwrap(),
@@ -456,10 +478,12 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
                 Some(part) => assert_rejected(what, &outcome, part),
             }
         }
+
         let wanted = request(|_| {}).into();
         let manager_role =
             manager.issue_certificate("m", Role::Manager, IssuedFor::Anyone, wanted).await;
         assert!(manager_role.is_err(), "only joining creates a manager");
+
         // A client can renew its own certificate under its ID, but can't request one for another
         // node.
         let client = Client::connect(&at, tester.clone()).await.unwrap();
@@ -467,6 +491,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         let other =
             client.issue_certificate("x", Role::Client, IssuedFor::Administrator, wanted).await;
         assert_rejected("a client for an administrator", &other, "needs an administrator");
+
         let mut own = tester;
         for (what, change) in excessive_requests(cluster) {
             // Each renewal uses the latest certificate, because an older one can't be used to
@@ -484,6 +509,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
             own.chain = chain.iter().map(|it| it.to_vec()).collect();
             own.key = key.serialize_der();
         }
+
         let client = Client::connect(&at, own).await.unwrap();
         for (what, request, part) in invalid_requests() {
             let renew = CaRequest::Renew { request: request.into() };

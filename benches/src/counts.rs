@@ -50,6 +50,7 @@ pub fn run(args: Args) -> Result<(), String> {
         (path.run)(Rounds { run: args.run, prepared: 2 * path.rounds }, dir.path());
         return Ok(());
     }
+
     let paths =
         ALL.iter().filter(|path| args.only.as_ref().is_none_or(|word| path.name.contains(word)));
     let counts =
@@ -57,6 +58,7 @@ pub fn run(args: Args) -> Result<(), String> {
     if counts.is_empty() {
         return Err("no path has such a name; see benches/counts.txt".to_owned());
     }
+
     let Some(file) = &args.file else {
         print!("{}", written(&args.compiler, &counts));
         return Ok(());
@@ -65,6 +67,7 @@ pub fn run(args: Args) -> Result<(), String> {
         return fs::write(file, written(&args.compiler, &counts))
             .map_err(|error| file_error(file, &error));
     }
+
     let saved = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
     let (text, grown) = compare(&saved, &args.compiler, &counts);
     print!("{text}");
@@ -82,7 +85,7 @@ fn file_error(file: &Path, error: &std::io::Error) -> String {
     format!("{}: {error}", file.display())
 }
 
-/// Instructions of one round.
+/// Returns the instructions in one round, as the difference between two runs of different lengths.
 fn count(path: &HotPath) -> Result<u64, String> {
     let (once, twice) =
         (collected(path.name, path.rounds)?, collected(path.name, 2 * path.rounds)?);
@@ -93,16 +96,19 @@ fn count(path: &HotPath) -> Result<u64, String> {
 fn collected(name: &str, run: usize) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new("valgrind");
-    // jemalloc would release memory at intervals, and so more often on a busy machine.
+    // Stop jemalloc from releasing memory on a timer, which would happen more often on a busy
+    // machine.
     let never = "experimental_tcache_gc:false,dirty_decay_ms:-1,background_thread:false";
     command.env("MALLOC_CONF", never);
+
     command.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(program);
     let ended = command.args(["counts", "--path", name, "--run", &run.to_string()]).output();
     let ended = ended.map_err(|error| format!("valgrind: {error}"))?;
+
     let output = String::from_utf8_lossy(&ended.stderr);
-    let found =
+    let instructions =
         output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok());
-    found.filter(|_| ended.status.success()).ok_or_else(|| format!("{name}: {output}"))
+    instructions.filter(|_| ended.status.success()).ok_or_else(|| format!("{name}: {output}"))
 }
 
 /// Formats the counts for the file.
@@ -117,21 +123,25 @@ fn written(compiler: &str, counts: &[(&str, u64)]) -> String {
 /// A line for each path, and the number of paths that exceed the limit or are missing in the file.
 fn compare(saved: &str, compiler: &str, counts: &[(&str, u64)]) -> (String, usize) {
     let same = saved.lines().next().and_then(|line| line.strip_prefix(COMPILER)) == Some(compiler);
-    let most = if same { MAX_RATIO } else { MAX_RATIO_OTHER_COMPILER };
-    let known: BTreeMap<&str, u64> = saved
+    let max_ratio = if same { MAX_RATIO } else { MAX_RATIO_OTHER_COMPILER };
+
+    let saved_counts: BTreeMap<&str, u64> = saved
         .lines()
         .filter_map(|line| line.trim().split_once("  "))
         .filter_map(|(count, name)| Some((name, count.parse().ok()?)))
         .collect();
+
     let (mut text, mut grown) = (String::new(), 0);
     for (name, count) in counts {
-        let ratio = known.get(name).map(|saved| *count as f64 / (*saved as f64).max(1.0));
+        let ratio = saved_counts.get(name).map(|saved| *count as f64 / (*saved as f64).max(1.0));
         let verdict = match ratio {
             None => "NOT SAVED YET: run `cargo xtask bench counts --keep`".to_owned(),
-            Some(ratio) if ratio > most => format!("{ratio:.2} times the saved count: TOO HIGH"),
+            Some(ratio) if ratio > max_ratio => {
+                format!("{ratio:.2} times the saved count: TOO HIGH")
+            }
             Some(ratio) => format!("{ratio:.2}"),
         };
-        grown += usize::from(ratio.is_none_or(|ratio| ratio > most));
+        grown += usize::from(ratio.is_none_or(|ratio| ratio > max_ratio));
         let _ = writeln!(text, "{count:>10}  {name:<42}  {verdict}");
     }
     (text, grown)

@@ -47,7 +47,7 @@ pub fn spread(count: u64, keys: u64) -> impl Iterator<Item = u64> {
     (0..count).map(move |at| at * (keys / count).max(1))
 }
 
-/// A put of such a value.
+/// Returns a put with a value that does not compress.
 pub fn put(key: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value(), ..PutRequest::default() }
 }

@@ -1,4 +1,4 @@
-//! The errors of measurements. They are only shown, so one type holds them all.
+//! The error type of the benchmarks. Errors are only displayed, so a single boxed type is enough.
 
 /// The result of a step of a measurement.
 pub type Result<T = (), E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;

@@ -1,5 +1,5 @@
-//! The managers and workers of `bench fleet`. They are this program, started again in the directory
-//! of the run. Each keeps its [`Progress`] in a file.
+//! The managers and workers of `bench fleet`. Each is another instance of this program that runs in
+//! the benchmark's directory, and writes its [`Progress`] to a file.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ pub struct Progress {
     pub calls: u64,
     /// Tasks that workers have started.
     pub started: u64,
-    /// Tasks that were taken from workers.
+    /// Tasks that workers were told to stop.
     pub stopped: u64,
 }
 
@@ -88,6 +88,7 @@ impl FleetProcess {
 async fn manager(node: Node) -> Result {
     let _listener = ClientListener::open(&node)?;
     raft_kv_manager_example::schedule(&node);
+
     let current = || {
         let calls = node
             .local()
@@ -109,6 +110,7 @@ struct Counters {
 
 async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Result {
     let counters = Arc::new(Counters::default());
+
     let start = async |number| -> Result {
         let config =
             Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
@@ -119,7 +121,9 @@ async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Re
         tokio::spawn(work(agent, counters.clone()));
         Ok(())
     };
+
     stream::iter(0..workers).map(Ok).try_for_each_concurrent(ENROLLMENTS, start).await?;
+
     let current = || {
         let [started, stopped] =
             [&counters.started, &counters.stopped].map(|it| it.load(Ordering::Relaxed));

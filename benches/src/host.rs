@@ -35,6 +35,7 @@ pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
     let all = sched_getaffinity(None)
         .map_err(|error| format!("failed to list the processors: {error}"))?;
     let numbers: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|number| all.is_set(*number)).collect();
+
     let halves = [&numbers[..numbers.len().div_ceil(2)], &numbers[numbers.len() / 2..]];
     let set_of = |numbers: &[usize]| {
         let mut set = CpuSet::new();
@@ -44,7 +45,7 @@ pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
     Ok((all, halves.map(set_of)))
 }
 
-/// Restricts the threads of a process to some processors. Its later threads inherit that.
+/// Pins a process's threads to some CPUs. Threads that it starts later inherit this.
 pub fn pin(pid: u32, processors: &CpuSet) {
     for thread in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
         if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?))
@@ -56,7 +57,7 @@ pub fn pin(pid: u32, processors: &CpuSet) {
 }
 
 /// CPU time that a process has used; zero if it has exited.
-pub fn processor_time_of(pid: u32) -> Duration {
+pub fn cpu_time_of(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     ticks(&stat).map_or(Duration::ZERO, |ticks| Duration::from_secs_f64(ticks as f64 / TICKS))
 }
@@ -69,7 +70,7 @@ fn ticks(stat: &str) -> Option<u64> {
     Some(number(11)? + number(12)?)
 }
 
-/// Context switches of a process: of all its running threads, voluntary or not.
+/// Returns the voluntary and involuntary context switches of all of a process's running threads.
 pub fn context_switches_of(pid: u32) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let status = threads.map(|thread| fs::read_to_string(thread.path().join("status")));
@@ -125,6 +126,7 @@ pub fn disk_written_bytes(path: &Path) -> Result<u64, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", path.display());
     let device = fs::metadata(path).map_err(failed)?.dev();
     rustix::fs::sync();
+
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let counts = format!("/sys/dev/block/{major}:{minor}/stat");
     let stat = fs::read_to_string(&counts)
@@ -174,6 +176,7 @@ pub fn syncs_per_second(dir: &Path, during: Duration) -> std::io::Result<f64> {
     let mut file = File::create(&path)?;
     file.write_all(&vec![0; PROBE_FILE_BYTES])?;
     file.sync_all()?;
+
     let bytes = [7; PROBE_BYTES];
     let began = Instant::now();
     let mut count = 0;
@@ -183,6 +186,7 @@ pub fn syncs_per_second(dir: &Path, during: Duration) -> std::io::Result<f64> {
         file.sync_data()?;
         count += 1;
     }
+
     let rate = count as f64 / began.elapsed().as_secs_f64();
     fs::remove_file(path)?;
     Ok(rate)
@@ -201,7 +205,8 @@ mod tests {
     #[test]
     fn both_kinds_of_context_switches_are_counted() {
         let status = "Threads:\t2\nvoluntary_ctxt_switches:\t40\nnonvoluntary_ctxt_switches:\t2\n";
-        assert_eq!((context_switches(status), context_switches("nothing")), (42, 0));
+        assert_eq!(context_switches(status), 42);
+        assert_eq!(context_switches("nothing"), 0);
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! The hot paths, one function each, which `counts` runs under callgrind. The setup is always for
-//! all rounds, however few are run. So the difference of two runs contains only the path itself.
+//! The hot paths that `counts` runs under callgrind, with one function for each.
+//!
+//! The setup always prepares the same number of rounds, however many are run. The difference
+//! between two runs therefore contains only the path itself.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -120,10 +122,10 @@ fn apply_new(rounds: Rounds, dir: &Path) {
 }
 
 fn apply_known(rounds: Rounds, dir: &Path) {
-    let known = rounds.prepared as u64;
-    let mut machine = machine(dir, known);
-    let again = |entry| data::committed(known + entry + 2, entry * PUTS, PUTS);
-    let entries: Vec<_> = (0..known).map(again).collect();
+    let key_count = rounds.prepared as u64;
+    let mut machine = machine(dir, key_count);
+    let again = |entry| data::committed(key_count + entry + 2, entry * PUTS, PUTS);
+    let entries: Vec<_> = (0..key_count).map(again).collect();
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
@@ -227,9 +229,9 @@ fn read_range_at(
     keys: usize,
 ) {
     let request = RangeRequest { range, revision, ..RangeRequest::default() };
-    let found = machine.store().view(|view| read::range(view, &request));
-    let (_, found) = found.expect("the disk works").expect("the request is valid");
-    assert_eq!(black_box(found).kvs.len(), keys);
+    let result = machine.store().view(|view| read::range(view, &request));
+    let (_, result) = result.expect("the disk works").expect("the request is valid");
+    assert_eq!(black_box(result).kvs.len(), keys);
 }
 
 #[cfg(test)]

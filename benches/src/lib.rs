@@ -1,8 +1,8 @@
 //! Benchmarks of raft-kv: the code of the program `bench`, and what it shares with
 //! the criterion benchmarks.
 //!
-//! Every result is printed with its conditions: the speed of the disk, the load of the machine, and
-//! its kernel. The measuring code never judges whether a number is good.
+//! Every result is printed together with its conditions: the disk's speed, the machine's load and
+//! its kernel.
 
 #[cfg(feature = "measurements")]
 pub mod commands;

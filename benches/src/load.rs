@@ -25,8 +25,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts clients that pause after each request. `request` gets the number of a client, and
-    /// that of its request.
+    /// Starts `clients` clients that pause after each request. `request` receives the client's
+    /// number and the request's sequence number.
     pub fn start<F, T, E>(
         clients: u64,
         pause: Duration,
@@ -38,22 +38,24 @@ impl Load {
     {
         let mut load =
             Self { over: Arc::default(), began: Instant::now(), clients: JoinSet::new() };
+
         for client in 0..clients {
             let (request, over) = (request.clone(), load.over.clone());
             load.clients.spawn(async move {
-                let mut seen = LoadResult::default();
+                let mut result = LoadResult::default();
                 while !over.load(Ordering::Relaxed) {
-                    let number = (seen.done.len() + seen.failed.len()) as u64;
+                    let number = (result.done.len() + result.failed.len()) as u64;
                     let (began, response) = (Instant::now(), request(client, number));
                     match response.await {
-                        Ok(_) => seen.done.push(began..Instant::now()),
-                        Err(error) => seen.failed.push((error.to_string(), began.elapsed())),
+                        Ok(_) => result.done.push(began..Instant::now()),
+                        Err(error) => result.failed.push((error.to_string(), began.elapsed())),
                     }
+
                     if !pause.is_zero() {
                         tokio::time::sleep(pause).await;
                     }
                 }
-                seen
+                result
             });
         }
         load

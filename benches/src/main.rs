@@ -1,4 +1,4 @@
-//! `bench`: all benchmarks except those of criterion, one subcommand each.
+//! The program `bench`, which has a subcommand for each benchmark except the Criterion ones.
 
 use clap::Parser;
 use raft_kv_benches::counts;

@@ -10,7 +10,7 @@ use test_kit::free_addr;
 use crate::error::Result;
 use crate::wait::retry;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts `count` members with their data below `dir`, and waits until all are voters.
 ///
@@ -24,10 +24,12 @@ pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>> {
     let first = Node::create(config(1)?).await?;
     let (client, seed) = (first.client(), vec![first.addr().to_owned()]);
     let token = client.join_token(Role::Manager).await?;
+
     let mut nodes = vec![first];
     for number in 2..=count {
         nodes.push(Node::join(config(number)?, &token, &seed).await?);
     }
+
     let all_vote = async || {
         let (_, members) = client.members().await?;
         let voters =
@@ -38,7 +40,7 @@ pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>> {
             Err(format!("not all members are voters: {members:?}").into())
         }
     };
-    retry(START_LIMIT, all_vote).await.map(|()| nodes)
+    retry(START_TIMEOUT, all_vote).await.map(|()| nodes)
 }
 
 /// The index of the leader, once it is ready.
@@ -50,7 +52,8 @@ pub async fn leader(nodes: &[Node]) -> Result<usize> {
         let leadership = *node.leadership().borrow();
         leadership.role == RaftRole::Leader && leadership.ready
     };
-    retry(START_LIMIT, async || Ok(nodes.iter().position(leads).ok_or("there is no leader")?)).await
+    retry(START_TIMEOUT, async || Ok(nodes.iter().position(leads).ok_or("there is no leader")?))
+        .await
 }
 
 /// Stops the members, one after the other.

@@ -56,8 +56,8 @@ impl LogView for MemoryLog {
         if index == self.boundary.index {
             return Ok(Some(self.boundary.term));
         }
-        let known = index > self.boundary.index && index <= self.last_index();
-        Ok(known.then(|| self.entries[self.at(index)].term))
+        let is_in_log = index > self.boundary.index && index <= self.last_index();
+        Ok(is_in_log.then(|| self.entries[self.at(index)].term))
     }
 
     fn entries(
@@ -76,10 +76,10 @@ impl LogView for MemoryLog {
     }
 
     fn first_within(&self, bytes: u64) -> Index {
-        let mut held = 0;
+        let mut total_bytes = 0;
         let fits = self.entries.iter().rev().take_while(|entry| {
-            held += entry.size() as u64;
-            held <= bytes
+            total_bytes += entry.size() as u64;
+            total_bytes <= bytes
         });
         self.last_index() + 1 - fits.count() as u64
     }
@@ -95,7 +95,8 @@ impl LogView for MemoryLog {
     }
 
     fn stage_snapshot(&mut self, number: u64, hard: HardState, meta: &SnapshotMeta) -> u64 {
-        (self.hard, self.boundary) = (hard, meta.clone());
+        self.hard = hard;
+        self.boundary = meta.clone();
         self.entries.clear();
         number
     }

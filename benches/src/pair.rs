@@ -31,6 +31,7 @@ impl Pair {
             RaftCore::new(options, MemoryLog::new(boundary.clone()))
                 .expect("a log in memory does not fail")
         };
+
         let mut pair = Self([core(1), core(2)]);
         pair.settle(vec![(0, RaftInput::Campaign)]);
         assert!(pair.0[0].leadership().ready, "the first member was not elected");
@@ -39,7 +40,7 @@ impl Pair {
 
     /// Processes inputs until there are none left; returns all messages that were sent.
     fn settle(&mut self, mut inputs: Vec<(usize, RaftInput<Written>)>) -> Vec<PeerMessage> {
-        let mut seen = Vec::new();
+        let mut messages = Vec::new();
         while let Some((at, input)) = inputs.pop() {
             let out = self.0[at].step(input).expect("a log in memory does not fail");
             if let Some(last) = out.committed.last() {
@@ -48,14 +49,14 @@ impl Pair {
             inputs
                 .extend(out.writes.last().map(|&number| (at, RaftInput::Durable(Written(number)))));
             for (to, message) in out.messages {
-                seen.push(message.clone());
+                messages.push(message.clone());
                 inputs.push((
                     to.0 as usize - 1,
                     RaftInput::Messages(vec![(NodeId(at as u64 + 1), message)]),
                 ));
             }
         }
-        seen
+        messages
     }
 
     /// Replicates an entry to both members; returns the messages that were sent.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// A latency in microseconds, as [`quantile`] takes it. It stops at about 71 minutes.
+/// Converts a latency to microseconds, as [`quantile`] needs it. It saturates at about 71 minutes.
 pub fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
@@ -24,7 +24,7 @@ pub fn round(value: f64, places: i32) -> f64 {
 /// Runs `work`. Returns its result and how long it took.
 ///
 /// # Errors
-/// That of `work`.
+/// Returns the error of `work`.
 pub async fn timed<T, E>(work: impl Future<Output = Result<T, E>>) -> Result<(T, Duration), E> {
     let began = Instant::now();
     Ok((work.await?, began.elapsed()))

@@ -10,7 +10,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Repeats `attempt` until it succeeds.
 ///
 /// # Errors
-/// Its last error, after `limit`.
+/// Returns the last error once `limit` has passed.
 pub async fn retry<T>(limit: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {

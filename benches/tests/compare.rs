@@ -12,12 +12,13 @@ fn the_program_measures_etcd_twice_and_the_baseline() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.arg("compare");
     command.args(["--only", "put,watch,failover,baseline", "--kills", "1", "--clients", "2"]);
-    let ended = command
+    let output = command
         .args(["--seconds", "1", "--rounds", "1", "--dir"])
         .arg(dir.path())
         .output()
         .unwrap();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let json = std::fs::read(dir.path().join("compare.json")).unwrap();
     let report: Value = serde_json::from_slice(&json).unwrap();
     let some = |value: &Value| assert!(value.as_f64().unwrap_or(0.0) > 0.0, "{report:#}");
@@ -29,6 +30,7 @@ fn the_program_measures_etcd_twice_and_the_baseline() {
     some(&report["many_keys"][0]["etcd"][0]);
     some(&report["baseline"]["tls_round_trips_per_second"]);
     some(&report["baseline"]["server_that_does_nothing"][1]["seen"]["done"]);
+
     // The report in three formats, and no data.
     assert_eq!(dir.path().read_dir().unwrap().count(), 3, "data is left");
 }

@@ -1,4 +1,4 @@
-//! Makes the first corpus of each new target from its seeds.
+//! Creates the initial corpus of each new target from its seeds.
 
 use std::fs::File;
 use std::path::Path;
@@ -12,6 +12,7 @@ fn main() -> std::io::Result<()> {
         if path.exists() {
             continue;
         }
+
         let mut archive = tar::Builder::new(File::create(path)?);
         for (number, (_, bytes)) in seeds.iter().filter(|(of, _)| *of == target).enumerate() {
             let mut header = tar::Header::new_gnu();

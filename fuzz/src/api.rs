@@ -1,8 +1,8 @@
-//! The fuzz targets of the etcd API: any bytes as messages of each service, and any JSON for the
-//! gateway.
+//! The fuzz targets of the etcd API, which decode arbitrary bytes as each service's requests, and
+//! arbitrary JSON as a request body of the gateway.
 //!
-//! A message must keep its meaning in protobuf and in JSON. A stream must be split into the same
-//! objects, wherever its chunks end.
+//! A decoded message must survive a round trip through protobuf and through JSON. A stream must be
+//! split into the same objects, regardless of where its chunks end.
 
 use std::fmt::Debug;
 
@@ -28,11 +28,11 @@ pub const TARGETS: &[Target] = &[
     ("gateway", gateway),
 ];
 
-/// Limits of a request. They are small, so that inputs reach them.
+/// The limits of a request. They are small, so that the fuzzer can reach them.
 pub const BOUNDS: Bounds = Bounds { bytes: 4096, values: 512 };
 
-/// A type of message: its name, the functions that read it from protobuf and from JSON, and the one
-/// that converts a seed from JSON to protobuf.
+/// A message type: its name, a function that checks its protobuf form, a function that checks its
+/// JSON form, and a function that converts a seed from JSON to protobuf.
 pub type Kind = (&'static str, fn(&[u8]), fn(&[u8]), fn(&str) -> Vec<u8>);
 
 macro_rules! kinds {
@@ -88,24 +88,26 @@ fn binary<T: Api>(bytes: &[u8]) {
         let len = u32::try_from(content.len()).expect("inputs are short").to_be_bytes();
         assert_eq!(bytes, [&[0][..], &len, &content].concat(), "accepted as a single gRPC message");
     }
+
     // Decoded in place, as the server does for frequent calls.
     let Ok(message) = T::decode(body) else { return };
-    keeps(&message);
+    check_round_trip(&message);
 }
 
 /// Reads a message as received by the gateway.
 fn text<T: Api>(bytes: &[u8]) {
     match json::decode::<T>(bytes, BOUNDS) {
-        Ok(message) => keeps(&message),
+        Ok(message) => check_round_trip(&message),
         Err(JsonError::Invalid(why)) => assert!(!why.is_empty(), "rejected without a reason"),
         Err(error) => assert_eq!(error, JsonError::TooLarge),
     }
 }
 
-fn keeps<T: Api>(message: &T) {
+fn check_round_trip<T: Api>(message: &T) {
     let again =
         T::decode(codec::single_message(&codec::encode(message)).expect("it is a single message"));
     assert_eq!(again.as_ref(), Ok(message), "the message differs after protobuf encoding");
+
     // Unknown enum numbers have no JSON form. They must cause an error and not a panic.
     if let Ok(text) = json::encode(message) {
         let bounds = Bounds { bytes: usize::MAX, values: usize::MAX };
@@ -123,19 +125,21 @@ fn keeps<T: Api>(message: &T) {
 /// must be within the limits, and must be a valid request or be rejected.
 pub fn gateway(bytes: &[u8]) {
     let Some((first, body)) = bytes.split_first() else { return };
-    let whole = cut(body, body.len());
-    let pieces = cut(body, usize::from(*first) + 1);
-    let same = whole == pieces || body.len() > BOUNDS.bytes;
-    assert!(same, "in pieces of {}: {pieces:?}, whole: {whole:?}", usize::from(*first) + 1);
-    for object in whole.0 {
+    let in_one_chunk = split(body, body.len());
+    let pieces = split(body, usize::from(*first) + 1);
+    let same = in_one_chunk == pieces || body.len() > BOUNDS.bytes;
+    assert!(same, "in pieces of {}: {pieces:?}, whole: {in_one_chunk:?}", usize::from(*first) + 1);
+
+    for object in in_one_chunk.0 {
         assert!(object.len() <= BOUNDS.bytes && object.first() == Some(&b'{'));
         text::<pb::WatchRequest>(&object);
         text::<pb::TxnRequest>(&object);
     }
 }
 
-/// The objects, and whether the body ends between two of them.
-fn cut(body: &[u8], piece: usize) -> (Vec<Vec<u8>>, Result<bool, JsonError>) {
+/// Splits `body` in chunks of `piece` bytes. Returns the objects, and whether the body ended
+/// between two objects.
+fn split(body: &[u8], piece: usize) -> (Vec<Vec<u8>>, Result<bool, JsonError>) {
     let mut splitter = Splitter::new(BOUNDS);
     let mut objects = vec![];
     for piece in body.chunks(piece.max(1)) {
@@ -156,21 +160,24 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut seeds = vec![];
     for (target, kinds, bodies) in SERVICES {
         for (kind, body) in *bodies {
-            let place = kinds.iter().position(|(name, ..)| name.ends_with(&format!("::{kind}")));
-            let place = place.unwrap_or_else(|| panic!("{target} has no {kind}"));
-            let (.., to_binary) = kinds[place];
-            seeds.push((*target, [&[place as u8 | 0x80], body.as_bytes()].concat()));
-            seeds.push((*target, [vec![place as u8], to_binary(body)].concat()));
+            let index = kinds.iter().position(|(name, ..)| name.ends_with(&format!("::{kind}")));
+            let index = index.unwrap_or_else(|| panic!("{target} has no {kind}"));
+            let (.., to_binary) = kinds[index];
+            seeds.push((*target, [&[index as u8 | 0x80], body.as_bytes()].concat()));
+            seeds.push((*target, [vec![index as u8], to_binary(body)].concat()));
         }
+
         // Every message without any fields.
-        for place in 0..u8::try_from(kinds.len()).expect("few") {
-            seeds.push((*target, vec![place]));
-            seeds.push((*target, vec![place | 0x80, b'{', b'}']));
+        for index in 0..u8::try_from(kinds.len()).expect("few") {
+            seeds.push((*target, vec![index]));
+            seeds.push((*target, vec![index | 0x80, b'{', b'}']));
         }
     }
+
     // A gRPC message with its prefix.
     let put = pb::PutRequest { lease: 1, ..Default::default() };
     seeds.push(("api_kv", [&[0][..], &codec::encode(&put)].concat()));
+
     let streams = [
         r#"{"create_request":{"key":"YQ=="}}"#,
         r#"{"create_request":{"key":"YQ=="}} {"progress_request":{}}

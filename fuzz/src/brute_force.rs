@@ -1,7 +1,7 @@
-//! Compares the checkers of histories with brute force. A store that may return wrong results
-//! creates short histories. Brute force tries every order that their operations can have had.
+//! Compares the history checkers with brute force.
 //!
-//! A target panics if a checker and brute force disagree.
+//! A store that sometimes returns wrong results generates short histories, and brute force tries
+//! every possible order of their operations. A target panics if a checker disagrees with it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::targets::Target;
 pub const TARGETS: &[Target] =
     &[("linear", check_linear), ("cycles", check_cycles), ("revision_order", check_revision_order)];
 
-/// Maximum number of operations in a history. Each additional one multiplies the time.
+/// The maximum number of operations in a history. The cost of brute force grows factorially.
 const MAX_OPERATIONS: usize = 6;
 const CLIENTS: usize = 3;
 
@@ -33,8 +33,8 @@ trait Store {
     fn apply(state: &mut Self::State, event: &mut Event);
     /// May replace the response by a wrong one.
     fn corrupt_response(u: &mut Unstructured, event: &mut Event) -> Result<()>;
-    /// The possible states of the store after an operation. None if the store cannot have returned
-    /// this response.
+    /// Returns the possible states of the store after an operation. The list is empty if the store
+    /// cannot have returned this response.
     fn after(state: &Self::State, event: &Event) -> Vec<Self::State> {
         let (mut after, mut response) = (state.clone(), event.clone());
         Self::apply(&mut after, &mut response);
@@ -59,6 +59,7 @@ fn history<S: Store>(u: &mut Unstructured) -> Result<Vec<Event>> {
         let index = events.len() as u64;
         events.push(Event { index, ..event.clone() });
     };
+
     for _ in 0..4 * MAX_OPERATIONS {
         let at = u.int_in_range(0..=CLIENTS - 1)?;
         match &mut clients[at] {
@@ -85,6 +86,7 @@ fn history<S: Store>(u: &mut Unstructured) -> Result<Vec<Event>> {
                 clients[at] = None;
             }
         }
+
         if u.is_empty() {
             break;
         }
@@ -92,8 +94,8 @@ fn history<S: Store>(u: &mut Unstructured) -> Result<Vec<Event>> {
     Ok(events)
 }
 
-/// An operation with the positions of its beginning and end. If it has no end, it may be executed
-/// later or never, and `event` is its beginning.
+/// An operation, with the positions of its request and its response in the history. Without a
+/// response, it may take effect at any later time or never, and `event` is its request.
 struct CompleteOperation<'a> {
     event: &'a Event,
     begin: u64,
@@ -113,24 +115,27 @@ fn operations(history: &[Event]) -> Vec<CompleteOperation<'_>> {
     all.collect()
 }
 
-/// Whether the responses are correct for some order of the operations. An operation may not precede
-/// one that ended before it began.
-fn has_order<S: Store>(left: &mut Vec<CompleteOperation<'_>>, state: &S::State) -> bool {
-    if left.iter().all(|operation| operation.end.is_none()) {
+/// Returns whether some order of the remaining operations explains their responses. An operation
+/// cannot be ordered before another operation that completed before it began.
+fn has_order<S: Store>(remaining: &mut Vec<CompleteOperation<'_>>, state: &S::State) -> bool {
+    if remaining.iter().all(|operation| operation.end.is_none()) {
         return true;
     }
-    for at in 0..left.len() {
-        let soonest = left.iter().filter_map(|operation| operation.end).min().unwrap_or(u64::MAX);
-        if left[at].begin > soonest {
+
+    for at in 0..remaining.len() {
+        let soonest =
+            remaining.iter().filter_map(|operation| operation.end).min().unwrap_or(u64::MAX);
+        if remaining[at].begin > soonest {
             continue;
         }
-        let operation = left.swap_remove(at);
-        let found =
-            S::after(state, operation.event).iter().any(|after| has_order::<S>(left, after));
-        left.push(operation);
-        let last = left.len() - 1;
-        left.swap(at, last);
-        if found {
+        let operation = remaining.swap_remove(at);
+        let has_valid_order =
+            S::after(state, operation.event).iter().any(|after| has_order::<S>(remaining, after));
+        remaining.push(operation);
+        let last = remaining.len() - 1;
+        remaining.swap(at, last);
+
+        if has_valid_order {
             return true;
         }
     }
@@ -184,19 +189,19 @@ fn any(u: &mut Unstructured) -> Result<Register> {
 /// The fuzz target for the linearizability checker.
 pub fn check_linear(bytes: &[u8]) {
     let Ok(history) = history::<OneRegister>(&mut Unstructured::new(bytes)) else { return };
-    let found = linear::check(&History::of(&history)).violations;
+    let violations = linear::check(&History::of(&history)).violations;
     let good = has_order::<OneRegister>(&mut operations(&history), &None);
-    assert_eq!(found.is_empty(), good, "{found:?} in {history:#?}");
+    assert_eq!(violations.is_empty(), good, "{violations:?} in {history:#?}");
 }
 
-/// Registers next to keys of other clients, which also have revisions.
+/// Registers with revisions, in a store whose other keys are also being written.
 struct Versioned;
 
 /// The newest revision, and each register with the revision that wrote it.
 type Versions = (i64, BTreeMap<SharedStr, (SharedStr, i64)>);
 
 const REGISTERS: [&str; 2] = ["r/a", "r/b"];
-/// Higher than every revision of a history, even of a wrong one.
+/// A revision above all revisions in any history, even a corrupted history.
 const HIGHEST: i64 = MAX_OPERATIONS as i64 + 2;
 
 fn writes(event: &Event) -> bool {
@@ -245,6 +250,7 @@ impl Store for Versioned {
             Some(response) => vec![response - i64::from(writes(event))],
             None => (*revision..HIGHEST).collect(),
         };
+
         let later = before.into_iter().filter(|before| before >= revision);
         let after = later.filter_map(|before| {
             let (mut after, mut response) = ((before, registers.clone()), event.clone());
@@ -259,12 +265,16 @@ impl Store for Versioned {
 /// so a write that nobody saw was not executed.
 pub fn check_revision_order(bytes: &[u8]) {
     let Ok(history) = history::<Versioned>(&mut Unstructured::new(bytes)) else { return };
-    let found = revision_order::check(&History::of(&history)).violations;
-    let seen = |value| history.iter().any(|event| event.found_at.is_some() && event.value == value);
+
+    let violations = revision_order::check(&History::of(&history)).violations;
+    let was_observed =
+        |value| history.iter().any(|event| event.found_at.is_some() && event.value == value);
+
     let mut all = operations(&history);
-    all.retain(|operation| operation.end.is_some() || seen(operation.event.value.clone()));
+    all.retain(|operation| operation.end.is_some() || was_observed(operation.event.value.clone()));
+
     let good = has_order::<Versioned>(&mut all, &Versions::default());
-    assert_eq!(found.is_empty(), good, "{found:?} in {history:#?}");
+    assert_eq!(violations.is_empty(), good, "{violations:?} in {history:#?}");
 }
 
 struct AppendLists;
@@ -314,9 +324,11 @@ impl Store for AppendLists {
 /// all of it, so a complete read is added.
 pub fn check_cycles(bytes: &[u8]) {
     let Ok(mut history) = history::<AppendLists>(&mut Unstructured::new(bytes)) else { return };
+
     let mut lists = Lists::new();
-    let ended = operations(&history).into_iter().filter(|operation| operation.end.is_some());
-    let steps: Vec<&ListStep> = ended.flat_map(|operation| &operation.event.txn).collect();
+    let completed_ops =
+        operations(&history).into_iter().filter(|operation| operation.end.is_some());
+    let steps: Vec<&ListStep> = completed_ops.flat_map(|operation| &operation.event.txn).collect();
     for step in &steps {
         if let ListStep::R { k, v: Some(list) } = step
             && lists.get(k).is_none_or(|longest| longest.len() < list.len())
@@ -324,6 +336,7 @@ pub fn check_cycles(bytes: &[u8]) {
             lists.insert(k.clone(), list.clone());
         }
     }
+
     // Values that no client has read come last, in the order of the responses.
     for step in steps {
         if let ListStep::Append { k, v } = step
@@ -332,6 +345,7 @@ pub fn check_cycles(bytes: &[u8]) {
             lists.entry(k.clone()).or_default().push(v.clone());
         }
     }
+
     let read = |list: &&str| ListStep::R { k: (*list).into(), v: None };
     let requested = Event {
         process: 1000,
@@ -344,9 +358,10 @@ pub fn check_cycles(bytes: &[u8]) {
     for event in [requested, response] {
         history.push(Event { index: history.len() as u64, ..event });
     }
-    let found = cycles::check(&History::of(&history)).violations;
+
+    let violations = cycles::check(&History::of(&history)).violations;
     let good = has_order::<AppendLists>(&mut operations(&history), &Lists::new());
-    assert_eq!(found.is_empty(), good, "{found:?} in {history:#?}");
+    assert_eq!(violations.is_empty(), good, "{violations:?} in {history:#?}");
 }
 
 /// Histories from random choices.

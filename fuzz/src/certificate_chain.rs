@@ -1,6 +1,8 @@
-//! Certificate chains and certificate requests of untrusted peers. The chains consist of real
-//! certificates in any order, some of them damaged. A certificate must only be accepted if a
-//! trusted root, or a root that it cross-signed, has signed it.
+//! Certificate chains and certificate requests from untrusted peers.
+//!
+//! The chains consist of real certificates in any order, some of them damaged. A certificate may be
+//! accepted only if it was signed by a trusted root, or by a root that a trusted root has
+//! cross-signed.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -19,6 +21,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const OLD_LEAF: usize = 0;
 const NEW_LEAF: usize = 1;
 const CROSS: usize = 2;
+const CLIENT_LEAF: usize = 3;
 
 /// Two roots, the new one cross-signed by the old one, and the certificates that they have issued.
 /// They are created once per process, because certificates expire.
@@ -35,6 +38,7 @@ static CERTIFICATES: LazyLock<TestCertificates> = LazyLock::new(|| {
     let now = SystemTime::now();
     let [old, new, foreign] = [0; 3].map(|_| RootKey::generate(ClusterId(7), now));
     let key = NodeKey::generate();
+
     let leaf = |root: &RootKey, node: u64, role: Role, at: SystemTime| {
         let name = "c".to_owned();
         let subject =
@@ -42,6 +46,7 @@ static CERTIFICATES: LazyLock<TestCertificates> = LazyLock::new(|| {
         pki::issue(root, &subject, &key.public(), at, DAY, &mut stream(node, "serials"))
             .expect("the certificate is valid")
     };
+
     let cross = old.cross_sign(new.cert_der(), now, DAY).expect("the certificate is valid");
     let all = vec![
         leaf(&old, 1, Role::Manager, now),
@@ -54,6 +59,7 @@ static CERTIFICATES: LazyLock<TestCertificates> = LazyLock::new(|| {
         new.cert_der().to_vec(),
         foreign.cert_der().to_vec(),
     ];
+
     TestCertificates {
         new_key: pki::key_digest_of(new.cert_der()).expect("the certificate is valid"),
         old: old.cert_der().to_vec(),
@@ -81,9 +87,11 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
     let (old, new) = *u.choose(&[(true, false), (false, true), (true, true)])?;
     let revoked_keys =
         if !new && u.arbitrary()? { vec![test_certificates.new_key] } else { vec![] };
+
     let roots = [(old, &test_certificates.old), (new, &test_certificates.new)];
     let roots: Vec<Vec<u8>> =
         roots.iter().filter(|(held, _)| *held).map(|(_, root)| root.to_vec()).collect();
+
     let positions =
         (0..u.int_in_range(0..=4)?).map(|_| u.int_in_range(0..=test_certificates.all.len() - 1));
     let positions = positions.collect::<Result<Vec<_>>>()?;
@@ -91,28 +99,36 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
         .iter()
         .map(|at| damaged(u, &test_certificates.all[*at]))
         .collect::<Result<Vec<_>>>()?;
+
     let credentials =
         Credentials { revoked_keys: revoked_keys.clone(), roots, ..Credentials::default() };
     let server = u.arbitrary()?;
     let accepted = check_chain(&credentials, &chain, server);
+
     let by_cross = old && revoked_keys.is_empty() && positions.contains(&CROSS);
     let first = positions.first().copied().unwrap_or(usize::MAX);
-    let may = match first {
+    let is_valid = match first {
         OLD_LEAF => old,
         NEW_LEAF => new || by_cross,
         // A client's certificate is not valid for a server.
-        3 => old && !server,
+        CLIENT_LEAF => old && !server,
         _ => false,
     };
     assert!(
-        accepted.is_err() || may,
+        accepted.is_err() || is_valid,
         "{positions:?} accepted with old {old}, new {new}, distrusted \
                                     {revoked_keys:?}"
     );
-    let whole =
+
+    // Conversely, an undamaged chain without extra certificates must be accepted.
+    let is_intact =
         positions.iter().zip(&chain).all(|(at, given)| *given == test_certificates.all[*at]);
     let short = positions.len() == 1 || positions == [NEW_LEAF, CROSS];
-    assert!(accepted.is_ok() || !(may && whole && short), "{positions:?} rejected: {accepted:?}");
+    assert!(
+        accepted.is_ok() || !(is_valid && is_intact && short),
+        "{positions:?} rejected: {accepted:?}"
+    );
+
     if let (Ok(()), Some(leaf)) = (&accepted, chain.first()) {
         let right =
             Identity::from_cert(&test_certificates.all[first]).expect("the certificate is valid");
@@ -122,6 +138,7 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
             "the name of another certificate was accepted"
         );
     }
+
     let pinned = pki::pinned_root(
         chain.iter().map(|cert| &cert[..]),
         &RootDigest::of(&test_certificates.old),
@@ -130,6 +147,7 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
         pinned.is_none_or(|root| root == test_certificates.old),
         "a root other than the pinned one was accepted"
     );
+
     let _ = direct_root_of(&Credentials { chain, ..credentials });
     Ok(())
 }

@@ -33,6 +33,7 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
             roles: vec!["r".into()],
         },
     ];
+
     for (mod_revision, len) in (2..).zip([0, 10, 3000, 2000, 5000, 1]) {
         let key = format!("k{}", mod_revision % 4).into();
         let value = vec![7; len].into();
@@ -46,17 +47,19 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         }));
     }
     records.push(StateRecord::Delete { key: "k0".into(), revision: 7 });
+
     let mut file = write(&Content { records, revision: 7 });
     file.truncate(file.len() - CHECKSUM_BYTES);
     file
 });
 
-/// The fuzz target. A database is longer than most inputs, so the input is also used as changes of
-/// a valid one.
+/// The fuzz target. A database is longer than most inputs, so the input is also interpreted as a
+/// list of changes to a valid database.
 pub fn etcd_files(bytes: &[u8]) {
     let _ = read_wal(bytes, &mut Default::default());
     let _ = has_v2_keys(bytes.to_vec().into());
     check(bytes);
+
     let mut file = DATABASE.clone();
     for change in bytes.chunks_exact(4) {
         let page = usize::from(change[0]) * PAGE_BYTES % file.len();
@@ -65,15 +68,17 @@ pub fn etcd_files(bytes: &[u8]) {
     check(&file);
 }
 
-/// What the reader accepts can be written again, and becomes a consistent state.
+/// Checks that whatever the reader accepts can be written again, and imports as a consistent state.
 fn check(file: &[u8]) {
     let Some(content) = read_all(file) else { return };
     assert_eq!(read_all(&write(&content)).as_ref(), Some(&content));
     let Content { records, revision } = content;
+
     let store = new_machine().store().clone();
     let options =
         ImportOptions { revision, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
+
     for record in records {
         match record {
             StateRecord::Lease { id, ttl } => import.lease(id, ttl).unwrap(),
@@ -82,6 +87,7 @@ fn check(file: &[u8]) {
             StateRecord::Role { .. } | StateRecord::User { .. } => {}
         }
     }
+
     if import.finish().unwrap().is_ok() {
         assert_eq!(store.view(read::usage), store.view(read::recount));
         store
@@ -97,6 +103,7 @@ fn read_all(file: &[u8]) -> Option<Content> {
     let _ = reader.digest(false);
     let _ = reader.applied_index();
     let _ = reader.is_auth_enabled();
+
     let mut records = Vec::new();
     let take = |record| {
         records.push(record);
@@ -111,6 +118,7 @@ fn write(content: &Content) -> Vec<u8> {
         content.records.iter().for_each(|record| writer.add(record.clone()).unwrap());
         writer.finish(content.revision, true).unwrap()
     };
+
     let layout = pass(EtcdWriter::new(None).unwrap());
     let mut file = Vec::new();
     pass(EtcdWriter::new(Some((&mut file, layout))).unwrap());

@@ -1,5 +1,5 @@
-//! Compares the keys of the state machine with a simple model that keeps every revision. It
-//! compares every response, every event and reads of old revisions, with a few short keys.
+//! Compares the state machine with a simple model that keeps every revision. Using a few short
+//! keys, it compares every response, every event, and reads at old revisions.
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use raft_kv_types::{
 use crate::choices::repeat;
 use crate::test_state_machine::TestStateMachine;
 
-/// Keys with common prefixes. One of them is another one followed by the lowest byte.
+/// Keys with common prefixes, including a key and its immediate successor.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"ab", b"b", b"\xff", b"\xff\xff"];
 const LEASES: [LeaseId; 2] = [5, 6];
 /// Maximum number of requests.
@@ -71,6 +71,7 @@ fn txn(u: &mut Unstructured, depth: usize) -> Result<Txn> {
     for _ in 0..u.int_in_range(0..=2)? {
         request.compares.push(compare(u)?);
     }
+
     for branch in [&mut request.success, &mut request.failure] {
         for _ in 0..u.int_in_range(0..=3)? {
             branch.push(match u.int_in_range(0..=5)? {
@@ -95,15 +96,17 @@ impl MachineAndModel {
     /// anything.
     fn execute(&mut self, command: Command) {
         let (outcome, changes) = self.state_machine.apply(command.clone());
+
         let next = self.past.len() as Revision;
         let mut after = self.past[self.past.len() - 1].clone();
         let mut events = Vec::new();
-        if let Ok(answer) = &outcome.result
-            && let Some((made, expect)) = after.command(&command, next)
+        if let Ok(response) = &outcome.result
+            && let Some((made, expected)) = after.command(&command, next)
         {
-            assert_eq!(*answer, expect, "{command:?}");
+            assert_eq!(*response, expected, "{command:?}");
             events = made;
         }
+
         let published: Vec<_> =
             changes.into_iter().map(|change| (change.revision, change.events)).collect();
         if events.is_empty() {
@@ -120,16 +123,17 @@ impl MachineAndModel {
     fn check_read(&self, mut request: RangeRequest, revision: Revision) {
         request.revision = revision;
         let machine: &StateMachine<MemoryStore> = &self.state_machine.machine;
-        let found = machine
+        let result = machine
             .store()
             .view(|view| read::range(view, &request))
             .expect("the in-memory store does not fail");
+
         let now = machine.revision();
-        match found {
-            Ok((at, found)) => {
+        match result {
+            Ok((at, result)) => {
                 let then = if revision > 0 { revision } else { now };
                 assert!(at == now && then >= machine.compacted(), "{request:?} at {at}");
-                assert_eq!(found, self.past[then as usize].range(&request), "{request:?}");
+                assert_eq!(result, self.past[then as usize].range(&request), "{request:?}");
             }
             Err(Rejection::Compacted { .. }) => {
                 assert!(revision < machine.compacted(), "{request:?}")

@@ -1,8 +1,8 @@
 //! The fuzz targets. A target takes any bytes, and panics only if a property is violated.
 //!
-//! [`targets`] has those of the library, [`api`] those of the etcd API, and [`brute_force`] those
-//! of jepsen's checkers. To add one, list it in the `TARGETS` of its module, give it seeds, and run
-//! `cargo run -p raft-kv-fuzz --example seeds`, which creates its archive in `corpus/`.
+//! [`targets`] contains the library's targets, [`api`] the etcd API's targets, and [`brute_force`]
+//! the targets for jepsen's checkers. To add a target, list it in its module's `TARGETS`, give it
+//! seeds, and run `cargo run -p raft-kv-fuzz --example seeds` to create its archive in `corpus/`.
 
 pub mod api;
 pub mod brute_force;

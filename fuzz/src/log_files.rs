@@ -16,7 +16,8 @@ use raft_kv_types::{
 use crate::choices::repeat;
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
-const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 600 };
+const LOG_OPTIONS: LogOptions =
+    LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 600 };
 /// Maximum number of writes.
 const MAX_WRITES: usize = 30;
 const MARKER: &str = "marker";
@@ -60,8 +61,8 @@ impl TestLog {
         let conf = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
         let state = SnapshotMeta { index: 1, term: 1, conf };
         let hard = HardState { term: 1, vote: NodeId(1), commit: 1 };
-        let made = RaftLog::create(disk.clone(), SIZES, IDENTITY, state.clone(), hard);
-        let (log, writer) = made.expect("a healthy disk takes a log");
+        let created = RaftLog::create(disk.clone(), LOG_OPTIONS, IDENTITY, state.clone(), hard);
+        let (log, writer) = created.expect("the disk is healthy");
         Self { disk, log, writer, number: 0, hard, state, old: None }
     }
 
@@ -73,16 +74,20 @@ impl TestLog {
 
     fn reopen(&mut self) {
         self.disk = self.disk.restart();
-        let opened = RaftLog::open(self.disk.clone(), SIZES, IDENTITY, Some(self.state.clone()));
+        let opened =
+            RaftLog::open(self.disk.clone(), LOG_OPTIONS, IDENTITY, Some(self.state.clone()));
         let Ok(OpenedLog::Ready { log, writer, restarted: false }) = opened else {
             panic!("{opened:?}")
         };
-        (self.log, self.writer, self.number) = (log, writer, 0);
+        self.log = log;
+        self.writer = writer;
+        self.number = 0;
     }
 
     fn write(&mut self, u: &mut Unstructured) -> Result<()> {
         self.number += 1;
         let (number, last) = (self.number, self.log.last_index());
+
         let write = match u.int_in_range(0..=11)? {
             0..=5 => {
                 let replace = u.ratio(1, 4)?;
@@ -102,8 +107,8 @@ impl TestLog {
                 self.log.stage(number, hard, &entries)
             }
             6 | 7 => {
-                (self.hard.term, self.hard.vote) =
-                    (self.hard.term + 1, NodeId(u.int_in_range(1..=3)?));
+                self.hard.term += 1;
+                self.hard.vote = NodeId(u.int_in_range(1..=3)?);
                 self.log.stage(number, Some(self.hard), &[])
             }
             8 | 9 => {
@@ -124,6 +129,7 @@ impl TestLog {
                 return Ok(());
             }
         };
+
         self.writer.write(write).expect("the disk is healthy");
         Ok(())
     }
@@ -138,11 +144,13 @@ pub fn read(disk: &SimDisk, name: &str, at: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Damages one file. The marker allows the log to detect any damage to the other files, so only one
-/// of the marker's four copies is damaged.
+/// Damages one file.
 ///
-/// While the marker does not cover everything that was acknowledged, `marked` is false, and only
-/// damaged bytes are allowed.
+/// The log relies on its marker to detect damage to the other files, so the marker is damaged at
+/// most once, which affects one of its four copies. `marker` says whether that is still allowed.
+///
+/// If the marker does not cover everything that was acknowledged, `marked` is false. The log then
+/// cannot detect missing or old files, so only bytes are damaged.
 fn damage(
     u: &mut Unstructured,
     disk: SimDisk,
@@ -155,6 +163,7 @@ fn damage(
     names.sort();
     let name = u.choose(&names)?.clone();
     *marker &= name != MARKER;
+
     let len = disk.open(&name).and_then(|file| file.len()).expect("the file exists");
     let at = u.int_in_range(0..=len - 1)?;
     match u.int_in_range(0..=if marked { 5 } else { 2 })? {
@@ -187,10 +196,12 @@ pub fn log_files(bytes: &[u8]) {
     let mut test_log = TestLog::new();
     let writes = u.int_in_range(1..=MAX_WRITES).unwrap_or(1);
     repeat(u, writes, |u| test_log.write(u));
+
     let marked = u.arbitrary().unwrap_or(true);
     if marked {
         test_log.writer.mark().expect("the disk is healthy");
     }
+
     let TestLog { disk, log, state, old, .. } = test_log;
     let before = LogContent::of(&log).expect("the disk is healthy");
     let (mut disk, mut marker) = (disk.restart(), true);
@@ -200,18 +211,25 @@ pub fn log_files(bytes: &[u8]) {
             Err(_) => break,
         }
     }
-    let looked = RaftLog::inspect(disk.clone(), SIZES, IDENTITY, &state);
-    match RaftLog::open(disk, SIZES, IDENTITY, Some(state.clone())) {
+
+    let inspected = RaftLog::inspect(disk.clone(), LOG_OPTIONS, IDENTITY, &state);
+    match RaftLog::open(disk, LOG_OPTIONS, IDENTITY, Some(state.clone())) {
         Ok(OpenedLog::Ready { log, restarted, .. }) => {
-            assert!(looked.is_ok_and(|looked| !looked.incomplete), "`inspect` and `open` agree");
+            assert!(
+                inspected.is_ok_and(|inspected| !inspected.incomplete),
+                "`inspect` and `open` agree"
+            );
             assert!(!restarted, "the state is never ahead");
             let Some(after) = LogContent::of(&log) else { return };
             assert_eq!(after, before);
         }
         Ok(OpenedLog::Incomplete { marker, end }) => {
             assert!(end <= marker, "{end:?} is ahead of {marker:?}");
-            assert!(looked.is_ok_and(|looked| looked.incomplete), "`inspect` and `open` agree");
+            assert!(
+                inspected.is_ok_and(|inspected| inspected.incomplete),
+                "`inspect` and `open` agree"
+            );
         }
-        Err(failed) => assert!(!failed.why.is_empty() && looked.is_err(), "{failed}"),
+        Err(failed) => assert!(!failed.why.is_empty() && inspected.is_err(), "{failed}"),
     }
 }

@@ -15,7 +15,8 @@ use crate::choices::some_bytes;
 use crate::log_files::read;
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
-const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 0, cache_bytes: 200 };
+const LOG_OPTIONS: LogOptions =
+    LogOptions { segment_bytes: 4096, spare_segments: 0, cache_bytes: 200 };
 
 /// `docs/src/internals/disk-format.md` describes the format.
 const SECTOR: usize = 512;
@@ -29,7 +30,7 @@ const MARKER_COPIES: [u64; 4] = [0, 2048, 4096, 6144];
 const CHAIN_AT: usize = 12;
 const OFFSET_AT: usize = 80;
 
-/// Kinds of records. The last one does not exist.
+/// The record kinds, including one that does not exist.
 const KINDS: std::ops::RangeInclusive<u8> = 1..=7;
 const START: u8 = 1;
 
@@ -91,6 +92,7 @@ fn put(
     assert_eq!(out.len() - at, RECORD_HEADER);
     out.extend(payload);
     out.resize(out.len().next_multiple_of(8), 0);
+
     let sum = crc32c::crc32c_append(crc32c::crc32c(salt), &out[at + 4..]);
     out[at..at + 4].copy_from_slice(&sum.to_le_bytes());
     sum
@@ -103,20 +105,23 @@ fn forge(u: &mut Unstructured, disk: &SimDisk) -> Result<()> {
         names.iter().find(|name| name.starts_with("segment")).expect("a log has a segment");
     let front = read(disk, segment, 0, SECTOR);
     let salt = front[SALT_AT..SALT_AT + 8].to_vec();
+
     let (mut records, mut chain, mut acknowledged) = (Vec::new(), 0, (SEGMENT_HEADER, 0));
     while records.len() < 2500 && !u.is_empty() {
         let kind =
             if records.is_empty() && u.ratio(15, 16)? { START } else { u.int_in_range(KINDS)? };
-        let place = (number(u)?, number(u)?);
+        let position = (number(u)?, number(u)?);
         let previous = if u.ratio(1, 32)? { u.arbitrary()? } else { chain };
-        chain = put(&mut records, &salt, previous, kind, place, &payload(u, kind)?);
+        chain = put(&mut records, &salt, previous, kind, position, &payload(u, kind)?);
         if u.arbitrary()? {
             acknowledged = (SEGMENT_HEADER + records.len(), chain);
         }
     }
+
+    // Write the records in sectors, each with its own checksum.
     let mut log = front[..SEGMENT_HEADER].to_vec();
     log.extend(records);
-    log.resize(SIZES.segment_bytes as usize / SECTOR * SECTOR_DATA, 0);
+    log.resize(LOG_OPTIONS.segment_bytes as usize / SECTOR * SECTOR_DATA, 0);
     for (number, part) in log.chunks(SECTOR_DATA).enumerate() {
         let mut sector = part.to_vec();
         sector.extend(&front[SECTOR_DATA..SECTOR_DATA + 4]);
@@ -124,6 +129,8 @@ fn forge(u: &mut Unstructured, disk: &SimDisk) -> Result<()> {
         sector.extend(sum.to_le_bytes());
         disk.plant(segment, (number * SECTOR) as u64, &sector);
     }
+
+    // Point every copy of the marker at the last acknowledged record.
     let mut marker = read(disk, "marker", 0, MARKER_COPIES[3] as usize + MARKER_LEN);
     for at in MARKER_COPIES.map(|at| at as usize) {
         let copy = &mut marker[at..at + MARKER_LEN];
@@ -142,20 +149,30 @@ pub fn log_records(bytes: &[u8]) {
     let disk = SimDisk::new(stream(1, "disk"));
     let conf = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
     let boundary = SnapshotMeta { index: 1, term: 1, conf };
-    let made =
-        RaftLog::create(disk.clone(), SIZES, IDENTITY, boundary.clone(), HardState::default());
-    made.expect("a healthy disk takes a log");
+
+    let created = RaftLog::create(
+        disk.clone(),
+        LOG_OPTIONS,
+        IDENTITY,
+        boundary.clone(),
+        HardState::default(),
+    );
+    created.expect("the disk is healthy");
     let disk = disk.restart();
+
     // The index of the state may not fit the log.
     let Ok(index) = u.int_in_range(0..=20) else { return };
     let state = SnapshotMeta { index, ..boundary };
     if forge(u, &disk).is_err() {
         return;
     }
-    let _ = RaftLog::inspect(disk.clone(), SIZES, IDENTITY, &state);
-    let Ok(OpenedLog::Ready { log, .. }) = RaftLog::open(disk, SIZES, IDENTITY, Some(state)) else {
+
+    let _ = RaftLog::inspect(disk.clone(), LOG_OPTIONS, IDENTITY, &state);
+    let Ok(OpenedLog::Ready { log, .. }) = RaftLog::open(disk, LOG_OPTIONS, IDENTITY, Some(state))
+    else {
         return;
     };
+
     let mut from = log.first_index();
     while from <= log.last_index() {
         let Ok(entries) = log.entries(from, log.last_index() + 1, 100) else { return };

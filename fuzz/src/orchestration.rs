@@ -1,8 +1,8 @@
-//! The typed layer for tasks and state, with data that it did not write: stored values, keys, page
-//! cursors and session tokens.
+//! Gives the orchestration layer data that it did not write: stored values, keys, page cursors and
+//! session tokens.
 //!
-//! It must read or reject the data without a panic. It must stay within its prefix and within the
-//! range of a listing. What it writes back must read as it reported.
+//! The layer must read or reject the data without panicking, and stay within its prefix and within
+//! the range of a listing. Whatever it writes must read back as it reported.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -25,7 +25,10 @@ use raft_kv_types::{
 
 const NODE: NodeId = NodeId(5);
 
-/// A store that responds at once, and in which every comparison succeeds.
+/// A store that responds immediately, and asserts which keys are accessed.
+///
+/// It is not the real state machine on purpose. Every comparison succeeds here, so that a
+/// transaction runs to its end even when the fuzzer has left the stored data inconsistent.
 #[derive(Clone, Default)]
 struct TestStore(Arc<Mutex<State>>);
 
@@ -52,7 +55,9 @@ impl State {
             create_revision: revision,
             ..KeyValue::default()
         });
-        (kv.value, kv.mod_revision, kv.version) = (value, revision, kv.version + 1);
+        kv.value = value;
+        kv.mod_revision = revision;
+        kv.version += 1;
     }
 
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
@@ -60,6 +65,7 @@ impl State {
         if requested > current {
             return Err(Rejection::FutureRevision { requested, current }.into());
         }
+
         let prefix = KeyRange::prefix(ORCHESTRATION_PREFIX);
         assert!(prefix.contains(&range.key), "{range:?} was read outside the prefix");
         if let Some(within) = self.within.as_ref().filter(|_| !range.is_single()) {
@@ -68,6 +74,7 @@ impl State {
                 "{range:?} is not in {within:?}"
             );
         }
+
         let limit =
             usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let mut kvs: Vec<KeyValue> =
@@ -124,9 +131,9 @@ impl KeyValueStore for TestStore {
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         let mut state = self.0.lock().unwrap();
         let revision = state.revision + 1;
-        let answer = state.txn(&request.success, revision)?;
+        let response = state.txn(&request.success, revision)?;
         state.revision = revision;
-        Ok((state.header(), answer))
+        Ok((state.header(), response))
     }
 
     async fn txn_once(
@@ -153,7 +160,7 @@ impl KeyValueStore for TestStore {
         Ok(())
     }
 
-    /// Without keys, it inverts the bits.
+    /// Inverts the bits instead of encrypting them, because this store has no keys.
     async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
         Ok(plain.iter().map(|byte| !byte).collect())
     }
@@ -241,8 +248,8 @@ fn filled() -> (TestStore, Orch) {
     (keys, orch)
 }
 
-/// The keys at which the input is stored. Its first byte selects one.
-const PLACES: &[&str] = &[
+/// The keys at which the input can be stored. The input's first byte selects one.
+const STORED_KEYS: &[&str] = &[
     "_rk/o/secret/o",
     "_rk/x/secret/o",
     "_rk/oi/n/secret/s",
@@ -257,9 +264,9 @@ const PLACES: &[&str] = &[
 ];
 
 /// Reads and changes everything while one key has the value `bytes`.
-fn stored(place: &'static str, bytes: &[u8]) {
+fn stored(key_name: &'static str, bytes: &[u8]) {
     let (keys, orch) = filled();
-    keys.set(place, bytes);
+    keys.set(key_name, bytes);
     exercise(&keys, &orch);
 }
 
@@ -268,11 +275,16 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     let _ = done(orch.object_named("secret", "s"));
     let _ = done(orch.objects("secret", ObjectBy::All, Page::all()));
     let _ = done(orch.set_status(&object("o").key, "status".into()));
+
     if let Ok(Some(task)) = done(orch.task("t")) {
-        let mine = task.node == Some(NODE);
+        let is_assigned_here = task.node == Some(NODE);
         let results = done(orch.report(NODE, vec![("t".into(), status(TaskState::Running))]));
         let results = results.expect("a task that can be read accepts reports");
-        assert_eq!(results == [Reported::NotAssigned], !mine, "{results:?} of {task:?}");
+        assert_eq!(
+            results == [Reported::NotAssigned],
+            !is_assigned_here,
+            "{results:?} of {task:?}"
+        );
         if let Ok(mut changed) = done(orch.set_desired("t", TaskState::Remove)) {
             let read =
                 done(orch.task("t")).expect("the task was written").expect("the task was written");
@@ -280,13 +292,16 @@ fn exercise(keys: &TestStore, orch: &Orch) {
             assert_eq!(changed, read);
         }
     }
+
     for by in [TaskBy::All, TaskBy::Worker(NODE), TaskBy::Service("web".into())] {
         let _ = done(orch.tasks(by, Page::first(3)));
     }
     let _ = done(orch.set_worker_state(NODE, WorkerState::Down));
     let _ = done(orch.workers(Page::all()));
+
     let alerts = Alerts::new(keys.clone(), StoppedClock);
     let _ = (done(alerts.all()), done(alerts.raise(AlertKind::NoCapacity, "s", "again")));
+
     // A session waits for data that it cannot read, and sends the rest.
     let opened = done(
         Dispatcher::new(orch.clone(), SessionSettings::default())
@@ -295,16 +310,18 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     if let Ok(mut session) = opened {
         let _ = run(session.next());
     }
+
     if let Ok(fence) = done(Fence::acquire(keys, "test", 3)) {
         let _ = done(orch.fenced(fence).delete_task("t"));
     }
+
     let _ = done(orch.batch(vec![Change::Update(object("o")), Change::Delete(object("o").key, 1)]));
 }
 
 /// Creates keys that the layer never writes: `bytes` after the prefix of each kind of key.
 fn keys(bytes: &[u8]) {
     let (keys, orch) = filled();
-    for place in [
+    for key_name in [
         "_rk/",
         "_rk/o/",
         "_rk/oi/l/",
@@ -314,7 +331,7 @@ fn keys(bytes: &[u8]) {
         "_rk/w/",
         "_rk/e/",
     ] {
-        let key = [place.as_bytes(), bytes].concat();
+        let key = [key_name.as_bytes(), bytes].concat();
         if !["_rk/k", "_rk/f"].iter().any(|own| key == own.as_bytes()) {
             keys.set(key, b"");
         }
@@ -330,6 +347,7 @@ fn cursor(bytes: &[u8]) {
         keys.within(prefix);
         what();
     };
+
     within("_rk/t/", &|| drop(done(orch.tasks(TaskBy::All, page()))));
     within("_rk/tn/0000000000000005/", &|| drop(done(orch.tasks(TaskBy::Worker(NODE), page()))));
     within("_rk/o/secret/", &|| drop(done(orch.objects("secret", ObjectBy::All, page()))));
@@ -350,6 +368,7 @@ fn token(bytes: &[u8]) {
         let update = run(session.next())
             .expect("the first update is ready at once")
             .expect("the store responds");
+
         assert!(update.applies_to.is_empty() || update.applies_to == bytes);
         assert!(node == NODE || update.tasks.is_empty(), "{update:?}");
         assert!(node == NODE || update.applies_to.is_empty(), "another node's token was accepted");
@@ -363,7 +382,7 @@ pub fn orchestration(bytes: &[u8]) {
         0 => keys(bytes),
         1 => cursor(bytes),
         2 => token(bytes),
-        place => stored(PLACES[(place - 3) % PLACES.len()], bytes),
+        key_name => stored(STORED_KEYS[(key_name - 3) % STORED_KEYS.len()], bytes),
     }
 }
 
@@ -374,22 +393,27 @@ pub fn seeds() -> Vec<Vec<u8>> {
         .iter()
         .map(|key| [&[0][..], key.as_bytes()].concat())
         .collect();
+
     done(orch.create_task(task("u"))).expect("there is no conflict");
     let listed = done(orch.tasks(TaskBy::All, Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
     let listed =
         done(orch.tasks(TaskBy::Worker(NODE), Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
+
     let opened = done(
         Dispatcher::new(orch, SessionSettings::default()).open(SessionOpening::new(NODE, "worker")),
     );
     let update =
         run(opened.expect("the store responds").next()).expect("the first update is ready at once");
     seeds.push([&[2][..], &update.expect("the store responds").results_in].concat());
+
     let state = keys.0.lock().unwrap();
-    for (number, place) in PLACES.iter().enumerate() {
-        let value = state.kvs.get(place.as_bytes()).map(|kv| kv.value.clone()).unwrap_or_default();
+    for (number, key_name) in STORED_KEYS.iter().enumerate() {
+        let value =
+            state.kvs.get(key_name.as_bytes()).map(|kv| kv.value.clone()).unwrap_or_default();
         seeds.push([&[number as u8 + 3][..], &value].concat());
     }
+
     seeds
 }

@@ -1,5 +1,5 @@
-//! Compares the check of combined permissions with a check of each key. A few short keys cover
-//! every way in which ranges can touch, overlap or have no end.
+//! Compares the permission check, which works on combined ranges, with a model that checks each key
+//! separately. A few short keys cover every way in which ranges can touch, overlap or be unbounded.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -26,11 +26,11 @@ const ROLES: [&str; 2] = ["one", "two"];
 /// Maximum number of steps.
 const MAX_STEPS: usize = 40;
 
-/// The bytes above, and those at which a prefix of them ends.
+/// The bytes in [`BYTES`], and the bytes that follow them at the end of a prefix range.
 const ENDS: [u8; 6] = [0, 1, b'a', b'b', b'c', 0xff];
 
-/// All keys at which a range can begin, or that directly follow one. If a set of such ranges lacks
-/// any key of another set, it lacks one of these.
+/// Every key at which a range can begin, or that directly follows a range. If one set of ranges
+/// fails to cover another, one of these keys shows it.
 static EVERY_KEY: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let mut all: Vec<Vec<u8>> = vec![vec![]];
     let mut from = 0;
@@ -68,13 +68,13 @@ struct PermissionModel(BTreeMap<&'static str, BTreeMap<(Bytes, Bytes), Permissio
 impl PermissionModel {
     fn allows(&self, wanted: PermissionKind, range: &KeyRange) -> bool {
         let permissions = || self.0.values().flatten();
-        let held = |key: &[u8]| {
+        let is_granted = |key: &[u8]| {
             permissions().any(|((from, end), kind)| {
                 (*kind == wanted || *kind == PermissionKind::ReadWrite)
                     && KeyRange { key: from.clone(), end: end.clone() }.contains(key)
             })
         };
-        EVERY_KEY.iter().filter(|key| range.contains(key)).all(|key| held(key))
+        EVERY_KEY.iter().filter(|key| range.contains(key)).all(|key| is_granted(key))
     }
 }
 
@@ -87,9 +87,11 @@ fn prepared() -> TestStateMachine {
     for role in ROLES {
         changes.extend([AuthChange::RoleAdd { role: role.into() }, grant("u", role)]);
     }
+
     changes.push(AuthChange::Enable {
         token_key: SealedSecret([&SealedSecret::head(1)[..], b"key"].concat().into()),
     });
+
     for change in changes {
         assert_eq!(state_machine.apply(Command::Auth(change)).0.result, Ok(CommandResponse::Done));
     }
@@ -99,19 +101,20 @@ fn prepared() -> TestStateMachine {
 fn check_permission(
     state_machine: &TestStateMachine,
     granted: &PermissionModel,
-    asked: &AccessRequest,
-    expect: bool,
+    request: &AccessRequest,
+    expected: bool,
 ) {
     let decision = state_machine.machine.store().view(|view| {
         let revision = auth::status(view)?.revision;
-        authorize(view, &Caller::User { name: "u".into(), revision }, asked)
+        authorize(view, &Caller::User { name: "u".into(), revision }, request)
     });
-    let may = match decision.expect("the in-memory store does not fail") {
+
+    let is_allowed = match decision.expect("the in-memory store does not fail") {
         Ok(()) => true,
         Err(Rejection::Auth(AuthRejection::Denied)) => false,
-        Err(other) => panic!("{asked:?}: {other}"),
+        Err(other) => panic!("{request:?}: {other}"),
     };
-    assert_eq!(may, expect, "{asked:?} with {:?}", granted.0);
+    assert_eq!(is_allowed, expected, "{request:?} with {:?}", granted.0);
 }
 
 fn random_step(
@@ -122,6 +125,7 @@ fn random_step(
     use PermissionKind::{Read, ReadWrite, Write};
     let range = range(u)?;
     let exact = (range.key.clone(), range.end.clone());
+
     match u.int_in_range(0..=7)? {
         0..=3 => {
             let (role, kind) = (*u.choose(&ROLES)?, *u.choose(&[Read, Write, ReadWrite])?);
@@ -134,24 +138,25 @@ fn random_step(
         4 => {
             let role = *u.choose(&ROLES)?;
             let change = AuthChange::RoleRevoke { role: role.into(), range };
-            let done = state_machine.apply(Command::Auth(change)).0.result.is_ok();
+            let result = state_machine.apply(Command::Auth(change)).0.result.is_ok();
             let had = granted.0.entry(role).or_default().remove(&exact).is_some();
-            assert_eq!(done, had, "only an existing permission can be revoked");
+            assert_eq!(result, had, "only an existing permission can be revoked");
         }
         5 => {
-            let may = granted.allows(Read, &range);
-            check_permission(state_machine, granted, &AccessRequest::Range(&range), may);
+            let is_allowed = granted.allows(Read, &range);
+            check_permission(state_machine, granted, &AccessRequest::Range(&range), is_allowed);
         }
         6 => {
             let prev_kv: bool = u.arbitrary()?;
-            let may = granted.allows(Write, &range) && (!prev_kv || granted.allows(Read, &range));
+            let is_allowed =
+                granted.allows(Write, &range) && (!prev_kv || granted.allows(Read, &range));
             let command = Command::Delete(DeleteRequest { range, prev_kv });
-            check_permission(state_machine, granted, &AccessRequest::Command(&command), may);
+            check_permission(state_machine, granted, &AccessRequest::Command(&command), is_allowed);
         }
         _ => {
-            let may = granted.allows(Write, &KeyRange::key(range.key.clone()));
+            let is_allowed = granted.allows(Write, &KeyRange::key(range.key.clone()));
             let command = Command::Put(PutRequest { key: range.key, ..PutRequest::default() });
-            check_permission(state_machine, granted, &AccessRequest::Command(&command), may);
+            check_permission(state_machine, granted, &AccessRequest::Command(&command), is_allowed);
         }
     }
     Ok(())

@@ -39,23 +39,25 @@ impl Sender {
             return Ok(Bytes::copy_from_slice(some_bytes(u, 40)?));
         }
         let mut out = BytesMut::new();
+
         if !self.began {
             let at = self.number as usize;
             let name =
                 if u.ratio(1, 16)? { *u.choose(&ODD_NAMES)? } else { NAMES[at % NAMES.len()] };
             let len = self.lens.get(at).copied().unwrap_or_default();
             self.len = if u.ratio(1, 32)? { u.arbitrary()? } else { len };
-            let goes_on = name == PARTIAL_FILE.0 && u.arbitrary()?;
-            self.content = if goes_on { PARTIAL_FILE.1.to_vec() } else { Vec::new() };
+            let resumes = name == PARTIAL_FILE.0 && u.arbitrary()?;
+            self.content = if resumes { PARTIAL_FILE.1.to_vec() } else { Vec::new() };
             let from = if u.ratio(1, 16)? { u.arbitrary()? } else { self.content.len() as u64 };
             (name.to_owned(), (self.len, from)).encode(&mut out);
             self.began = true;
         } else if (self.content.len() as u64) < self.len {
-            let most = (self.len - self.content.len() as u64).min(40) as usize;
-            let data = vec![u.arbitrary::<u8>()?; u.int_in_range(1..=most)?];
+            let max_len = (self.len - self.content.len() as u64).min(40) as usize;
+            let data = vec![u.arbitrary::<u8>()?; u.int_in_range(1..=max_len)?];
             let place = crc32c::crc32c(&self.number.to_le_bytes());
-            let place = crc32c::crc32c_append(place, &(self.content.len() as u64).to_le_bytes());
-            let sum = crc32c::crc32c_append(place, &data);
+            let position_sum =
+                crc32c::crc32c_append(place, &(self.content.len() as u64).to_le_bytes());
+            let sum = crc32c::crc32c_append(position_sum, &data);
             out.extend_from_slice(
                 &(if u.ratio(1, 32)? { u.arbitrary()? } else { sum }).to_le_bytes(),
             );
@@ -64,7 +66,8 @@ impl Sender {
         } else {
             let right = Bytes::copy_from_slice(digest(&SHA256, &self.content).as_ref());
             if u.ratio(1, 32)? { Bytes::from_static(b"?") } else { right }.encode(&mut out);
-            (self.began, self.number) = (false, self.number + 1);
+            self.began = false;
+            self.number += 1;
         }
         Ok(out.freeze())
     }
@@ -74,29 +77,34 @@ fn run(u: &mut Unstructured) -> Result<()> {
     let files = u.int_in_range(0..=3)?;
     let lens = (0..files).map(|_| u.int_in_range(5..=40)).collect::<Result<Vec<u64>>>()?;
     let bytes = if u.ratio(1, 32)? { u.arbitrary()? } else { lens.iter().sum() };
-    let Ok(mut arriving) = TransferDecoder::new(files, bytes, FREE_SPACE) else {
+    let Ok(mut decoder) = TransferDecoder::new(files, bytes, FREE_SPACE) else {
         assert!(bytes > FREE_SPACE);
         return Ok(());
     };
+
     let mut context = Context::new(&SHA256);
     context.update(PARTIAL_FILE.1);
-    arriving.offer(PARTIAL_FILE.0.into(), PARTIAL_FILE.1.len() as u64, context);
+    decoder.offer(PARTIAL_FILE.0.into(), PARTIAL_FILE.1.len() as u64, context);
+
     let mut dir = BTreeMap::from([(PARTIAL_FILE.0.to_owned(), PARTIAL_FILE.1.to_vec())]);
     let (mut sender, mut open, mut digests) =
         (Sender { lens, ..Sender::default() }, None, BTreeMap::<String, Bytes>::new());
+
     for _ in 0..MAX_FRAMES {
-        if !arriving.is_open() {
-            let Ok(names) = arriving.finish() else { return Ok(()) };
+        if !decoder.is_open() {
+            let Ok(names) = decoder.finish() else { return Ok(()) };
             assert!(
                 digests.keys().all(|name| names.contains(name)),
                 "{names:?} does not include all of {digests:?}"
             );
+
             let sum: usize = names.iter().map(|name| dir[name].len()).sum();
             assert_eq!(
                 (names.len(), sum as u64),
                 (files as usize, bytes),
                 "everything that was announced has arrived"
             );
+
             for (name, sum) in digests {
                 assert_eq!(
                     digest(&SHA256, &dir[&name]).as_ref(),
@@ -106,8 +114,9 @@ fn run(u: &mut Unstructured) -> Result<()> {
             }
             return Ok(());
         }
+
         let frame = sender.frame(u)?;
-        let Ok(step) = arriving.take(frame.clone()) else { return Ok(()) };
+        let Ok(step) = decoder.take(frame.clone()) else { return Ok(()) };
         match step {
             FileOperation::Open { name, from } => {
                 assert!(

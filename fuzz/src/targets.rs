@@ -1,4 +1,4 @@
-//! The fuzz targets of the library and their seeds. Larger targets have a file of their own.
+//! The library's fuzz targets and their seeds. Larger targets are in separate files.
 
 use std::fmt::Debug;
 
@@ -49,8 +49,8 @@ pub const TARGETS: &[Target] = &[
     ("etcd_files", etcd_files::etcd_files),
 ];
 
-/// Targets that read choices from their input. Any other byte is an equally valid choice, so these
-/// inputs are not mutated in the replay.
+/// The targets that interpret their input as choices. Any other byte would be an equally valid
+/// choice, so the replay test does not mutate these inputs.
 pub const BY_CHOICE: &[&str] = &[
     "consensus",
     "log_files",
@@ -142,33 +142,37 @@ pub fn peer_frame(bytes: &[u8]) {
     }
 }
 
-/// Applies arbitrary proposals at two members, one of which has the client of the first proposal.
-/// Both must end in the same state and still respond.
+/// Applies arbitrary proposals on two members, only one of which serves the first proposal's
+/// client. Both must reach the same state and remain readable.
 pub fn state_machine(bytes: &[u8]) {
     let Ok(EntryData { proposals: list, .. }) =
         EntryData::from_bytes(Bytes::copy_from_slice(bytes))
     else {
         return;
     };
+
     let client = list.first().map(|proposal| proposal.request).unwrap_or_default();
     let run = |has_client: bool| {
         let mut machine = new_machine();
         if has_client {
             machine = machine.with_clients(client.member, client.boot);
         }
+
         let payload = CommittedPayload::Proposals(Bytes::copy_from_slice(bytes));
         let entry = CommittedEntry { index: machine.applied().index + 1, term: 2, payload };
         let before = machine.revision();
         let mut applied = machine.apply(vec![entry]).expect("the in-memory store does not fail");
+
         assert_eq!(applied.outcomes.len(), list.len(), "one outcome for each proposal");
         for outcome in &mut applied.outcomes {
             // Only the member with the client reads the ranges in a transaction.
-            if let Ok(answer @ (CommandResponse::Txn(_) | CommandResponse::TooLarge)) =
+            if let Ok(response @ (CommandResponse::Txn(_) | CommandResponse::TooLarge)) =
                 &mut outcome.result
             {
-                *answer = CommandResponse::Done;
+                *response = CommandResponse::Done;
             }
         }
+
         assert!(machine.revision() >= before && machine.compacted() <= machine.revision());
         assert!(
             machine.revision() - before <= list.iter().map(revisions).sum(),
@@ -177,10 +181,12 @@ pub fn state_machine(bytes: &[u8]) {
         for (position, change) in applied.changes.iter().enumerate() {
             assert_eq!(change.revision, before + 1 + position as i64, "revisions have no gaps");
         }
+
         while machine.collect().expect("the in-memory store does not fail") {}
         let hash = machine.store().view(read::hash).expect("the in-memory store does not fail");
         (applied, hash)
     };
+
     assert_eq!(run(true), run(false), "two members have different states");
 }
 
@@ -199,6 +205,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         seeds.push(("proposals", list.clone()));
         seeds.push(("state_machine", list));
     }
+
     let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)] };
     let (data, context) = (Bytes::from_static(b"data"), Bytes::from_static(b"context"));
     let entry = Entry { index: 9, term: 3, kind: EntryKind::Normal, data, context };
@@ -207,6 +214,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         let snapshot = (kind == 9).then(|| SnapshotMeta { index: 9, term: 3, conf: conf.clone() });
         seeds.push(("peer_frame", raft_message(kind, &entries, snapshot)));
     }
+
     let forward = PeerFrame::Forward { term: 3, proposals: vec![] };
     let others = [
         forward,
@@ -214,6 +222,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         PeerFrame::Transfer { to: None },
     ];
     seeds.extend(others.map(|frame| ("peer_frame", frame.to_bytes().to_vec())));
+
     let values = [
         entry.to_bytes(),
         HardState { term: 3, vote: NodeId(2), commit: 8 }.to_bytes(),
@@ -221,22 +230,28 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         SnapshotMeta { index: 9, term: 3, conf }.to_bytes(),
         genesis().member.to_bytes(),
     ];
+
     let range =
         RangeRequest { range: KeyRange::prefix(&b"k"[..]), limit: 3, ..RangeRequest::default() };
     let calls =
         [Request::Range(range), Request::Members, Request::LeaseKeepAlive(7), Request::Info];
     seeds.extend(calls.map(|call| ("client_message", [&[0][..], &call.to_bytes()].concat())));
-    let answers: [ServiceResult; 2] =
+    let responses: [ServiceResult; 2] =
         [Ok((Header::default(), Response::Done)), Err(Error::NotDone(NotDone::NoLeader))];
-    seeds.extend(answers.map(|answer| ("client_message", [&[1][..], &answer.to_bytes()].concat())));
+    seeds.extend(
+        responses.map(|response| ("client_message", [&[1][..], &response.to_bytes()].concat())),
+    );
+
     // These tokens are fixed, so that the corpora do not change.
     let text = |digit: &str| format!("RAFTKV-1-{}-{}", digit.repeat(52), digit.repeat(40));
     seeds.extend(["a", "2"].map(|digit| ("token", text(digit).into_bytes())));
     let certificates = [&include_bytes!("request.der")[..], include_bytes!("leaf.der")];
     seeds.extend(certificates.map(|der| ("certificate", der.to_vec())));
+
     for (kind, value) in values.into_iter().enumerate() {
         seeds.push(("log_values", [&[kind as u8][..], &value].concat()));
     }
+
     let own: [(&'static str, Vec<Vec<u8>>); 10] = [
         ("orchestration", orchestration::seeds()),
         ("consensus", noise(6, 600)),
@@ -279,6 +294,7 @@ fn lists() -> Vec<Vec<u8>> {
         .otherwise([TxnOp::Txn(Txn::new().then([TxnOp::Delete(delete.clone())]))]);
     let leased = put("c", "3").with_lease(5).with_prev_kv();
     let reason = Annotation { reason: "why".into(), ..Annotation::default() };
+
     let lists = [
         vec![],
         vec![Command::Noop],
@@ -293,6 +309,7 @@ fn lists() -> Vec<Vec<u8>> {
         ],
         vec![Command::Put(put("a", "1")), Command::Undo(UndoRequest::new(2))],
     ];
+
     let proposal = |(seq, command)| Proposal {
         request: RequestId { member: NodeId(1), boot: 2, seq },
         origin: Origin {

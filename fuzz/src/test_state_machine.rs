@@ -8,7 +8,7 @@ use raft_kv_types::{
     NodeId, RequestId, RevisionEvents, Role, RootDigest,
 };
 
-/// The member and its incarnation that send the requests.
+/// The member that proposes the requests, and its boot number.
 const MEMBER: NodeId = NodeId(1);
 const BOOT: u64 = 2;
 

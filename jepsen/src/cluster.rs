@@ -26,10 +26,11 @@ use crate::network::{ETCD_PORT, Network, PORT};
 /// The environment variable with a join token.
 const TOKEN: &str = "RAFT_KV_TOKEN";
 
-/// With these options, a silent worker is reported as down within the duration of one fault.
+/// Makes workers send a heartbeat every second, so that a silent worker is reported as down before
+/// a fault is healed.
 const SHORT_HEARTBEAT: &[&str] = &["--worker-heartbeat", "1s"];
 
-/// With these options, a member has the heartbeat of the fleet's own managers.
+/// Uses the same heartbeat interval as the fleet's own managers.
 const FLEET_HEARTBEAT: &[&str] = &["--worker-heartbeat", "2s"];
 
 /// The program that the members run.
@@ -39,11 +40,11 @@ pub enum MemberProgram {
     Server,
     /// `raft-kv`, for a fleet whose managers are its clients.
     FleetServer,
-    /// The manager at this path, which links the crate.
+    /// The manager binary at this path, which embeds raft-kv as a library.
     Manager(PathBuf),
 }
 
-/// With these options, a member has [`MIN_MEMORY_BYTES`].
+/// Limits a member to [`MIN_MEMORY_BYTES`].
 const LEAST_MEMORY: &[&str] = &["--memory", "256MiB"];
 
 /// One member of the cluster.
@@ -59,7 +60,7 @@ pub struct Member {
     pub etcd_addr: String,
     /// Its node ID, in hexadecimal.
     pub id: String,
-    /// Another build of `raft-kv` that it runs, if set.
+    /// The binary that this member runs instead of the build under test.
     build: Option<PathBuf>,
     /// Its process, if it was started and the test has not stopped it.
     process: Option<Process>,
@@ -69,8 +70,8 @@ pub struct Member {
     disk: Option<Disk>,
     /// Its own clock, in runs that change clocks.
     clock: Option<Clock>,
-    /// Its resource limit, while a fault restricts it. This field comes after `process`, so it is
-    /// dropped after the process has exited.
+    /// Its resource limit, during a fault or in a cluster with the minimum memory. This field comes
+    /// after `process`, so it is dropped after the process has exited.
     limit: Option<CgroupLimit>,
 }
 
@@ -126,10 +127,10 @@ pub struct Cluster {
 pub struct DedicatedResources {
     /// A disk, whose power can be cut.
     pub disks: bool,
-    /// The size of that disk in bytes, unless it is the usual one.
+    /// The size of that disk in bytes, or `None` for the default size.
     pub disk_bytes: Option<u64>,
-    /// A network namespace, whose directions can be cut. The process must have called
-    /// [`network::enter`](crate::network::enter).
+    /// A network namespace, so that traffic can be blocked in each direction separately. The
+    /// process must have called [`network::enter`](crate::network::enter).
     pub network: bool,
     /// Another build that members can run (see [`Cluster::set_other_build`]).
     pub other_build: bool,
@@ -164,7 +165,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`start`](Self::start). Also fails if the machine lacks a resource.
-    pub fn start_in(
+    pub fn start_with_resources(
         binary: &Path,
         dir: &Path,
         nodes: usize,
@@ -270,8 +271,8 @@ impl Cluster {
         self.add(&["--join", &seed], token)
     }
 
-    /// Adds a member with these options of `raft-kv start`, such as `--replica`, and returns its
-    /// index when it serves. It is not in the directory, so no workload uses it.
+    /// Adds a member that is started with `options`, such as `--replica`, and returns its index
+    /// once it serves. It is not listed in the [`MemberDirectory`], so no workload uses it.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -323,6 +324,7 @@ impl Cluster {
     pub fn kill(&mut self, index: usize) -> Result<(), String> {
         let member = &mut self.members[index];
         member.process()?.check_running()?;
+        // Dropping the process sends SIGKILL.
         member.process = None;
         Ok(())
     }
@@ -419,7 +421,7 @@ impl Cluster {
     /// # Errors
     /// A member does not serve. The error includes the end of its log.
     pub fn restart(&mut self, members: &[usize]) -> Result<(), String> {
-        members.iter().try_for_each(|&index| self.start_again(index))?;
+        members.iter().try_for_each(|&index| self.begin_restart(index))?;
         members.iter().try_for_each(|&index| self.check_first_read(index))?;
         members.iter().try_for_each(|&index| self.await_serving(index))
     }
@@ -428,7 +430,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The member is already running.
-    pub fn start_again(&mut self, index: usize) -> Result<(), String> {
+    pub fn begin_restart(&mut self, index: usize) -> Result<(), String> {
         self.launch(index, self.command(index, self.build_of(index), &["start"]))
     }
 
@@ -442,13 +444,13 @@ impl Cluster {
         self.members[index].build.as_ref().or(self.manager.as_ref()).unwrap_or(&self.binary)
     }
 
-    fn command(&self, index: usize, binary: &Path, words: &[&str]) -> Command {
+    fn command(&self, index: usize, binary: &Path, args: &[&str]) -> Command {
         let member = &self.members[index];
         let mut command = match &self.network {
             Some(network) => network.command(index, binary.as_os_str()),
             None => Command::new(binary),
         };
-        command.args(words).envs(member.clock.iter().flat_map(Clock::environment));
+        command.args(args).envs(member.clock.iter().flat_map(Clock::environment));
         command.envs(self.unlock_key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key)));
         command
     }

@@ -22,42 +22,47 @@ pub struct Plan {
 
 /// Compares the history with the plan.
 pub fn check(history: &[Event], plan: &Plan) -> Verdict {
-    let seen = ObservedActivity::in_all(history);
+    let activity = ObservedActivity::in_all(history);
     let mut violations = Vec::new();
     for &(f, minimum) in &plan.done {
-        let done = seen.done.get(&f).copied().unwrap_or(0);
-        if done < minimum {
-            violations.push(format!("{f:?}: {done} done, at least {minimum} expected"));
+        let count = activity.done.get(&f).copied().unwrap_or(0);
+        if count < minimum {
+            violations.push(format!("{f:?}: {count} done, at least {minimum} expected"));
         }
     }
 
     for &fault in &plan.faults {
-        if !seen.faults.iter().any(|(event, _)| event.f == Function::Heal && name(event) == fault) {
+        if !activity
+            .faults
+            .iter()
+            .any(|(event, _)| event.f == Function::Heal && name(event) == fault)
+        {
             violations.push(format!("the fault {fault} was never completed"));
         }
     }
 
-    for (number, &(event, before)) in seen.faults.iter().enumerate() {
+    for (number, &(event, before)) in activity.faults.iter().enumerate() {
         let (when, end, minimum) = if event.f == Function::Break {
             let quorum = nemesis::find(name(event)).is_some_and(nemesis::Fault::leaves_quorum);
-            ("during", Some(seen.at_end_of(number)), if quorum { plan.during } else { 0 })
+            ("during", Some(activity.at_end_of(number)), if quorum { plan.during } else { 0 })
         } else {
-            ("after", seen.at_end_of_calm(number), plan.after)
+            ("after", activity.at_end_of_calm(number), plan.after)
         };
         // Another fault was still active, so the time after this fault belongs to that one.
         let Some(end) = end else { continue };
-        let done = end - before;
-        if done < minimum {
+        let count = end - before;
+        if count < minimum {
             violations.push(format!(
-                "event {}: {done} operations done {when} the fault {}, at least {minimum} expected",
+                "event {}: {count} operations done {when} the fault {}, at least {minimum} expected",
                 event.index,
                 name(event)
             ));
         }
     }
 
-    let faults = seen.faults.iter().filter(|(event, _)| event.f == Function::Break).count();
-    let (operations, terms, watches) = (seen.operations, seen.terms.len(), seen.watches);
+    let faults = activity.faults.iter().filter(|(event, _)| event.f == Function::Break).count();
+    let (operations, terms, watches) =
+        (activity.operations, activity.terms.len(), activity.watches);
     let checked = format!(
         "{operations} operations, {faults} faults, {terms} terms, {watches} watches started"
     );
@@ -83,19 +88,21 @@ struct ObservedActivity<'a> {
 
 impl<'a> ObservedActivity<'a> {
     fn in_all(history: &'a [Event]) -> Self {
-        let mut seen = Self::default();
+        let mut activity = Self::default();
         for event in history {
             match (event.f, event.kind) {
-                (Function::Break | Function::Heal, _) => seen.faults.push((event, seen.operations)),
-                (f, Kind::Ok) => *seen.done.entry(f).or_default() += 1,
+                (Function::Break | Function::Heal, _) => {
+                    activity.faults.push((event, activity.operations))
+                }
+                (f, Kind::Ok) => *activity.done.entry(f).or_default() += 1,
                 (f, kind) => {
-                    seen.watches += usize::from(f == Function::Watch && kind == Kind::Invoke)
+                    activity.watches += usize::from(f == Function::Watch && kind == Kind::Invoke)
                 }
             }
-            seen.operations += usize::from(event.is_operation_done());
-            seen.terms.extend(event.term);
+            activity.operations += usize::from(event.is_operation_done());
+            activity.terms.extend(event.term);
         }
-        seen
+        activity
     }
 
     /// Operations done when a fault ended, or by the end of the history.

@@ -121,8 +121,8 @@ impl Disk {
     /// The disk does not have more free space than that.
     pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
         let allocate = || -> std::io::Result<()> {
-            let found = rustix::fs::statvfs(&self.mount)?;
-            let excess = (found.f_bavail * found.f_frsize).saturating_sub(bytes);
+            let stats = rustix::fs::statvfs(&self.mount)?;
+            let excess = (stats.f_bavail * stats.f_frsize).saturating_sub(bytes);
             Ok(fallocate(fs::File::create(self.filler())?, FallocateFlags::empty(), 0, excess)?)
         };
         allocate().map_err(|error| format!("{}: {error}", self.filler().display()))
@@ -210,8 +210,8 @@ fn text(path: &Path) -> String {
 }
 
 /// Runs a system tool, and returns its output.
-fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
-    let finished = Command::new(tool).args(words).stdin(Stdio::null()).output();
+fn run(tool: &str, args: &[&str]) -> Result<Vec<u8>, String> {
+    let finished = Command::new(tool).args(args).stdin(Stdio::null()).output();
     let finished = finished.map_err(|error| format!("power cuts need the tool {tool}: {error}"))?;
     if finished.status.success() {
         return Ok(finished.stdout);
@@ -221,7 +221,7 @@ fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     Err(format!(
         "{tool} {}: {}; power cuts need root permissions, loop devices and ext4; exclude them with \
          --nemesis",
-        words.join(" "),
+        args.join(" "),
         output.trim()
     ))
 }
@@ -238,6 +238,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut disk =
             Disk::new(&dir.path().join("image"), &dir.path().join("disk"), USUAL_BYTES).unwrap();
+
         let (kept, lost) = (disk.path().join("kept"), disk.path().join("lost"));
         let mut file = fs::File::create(&kept).unwrap();
         file.write_all(b"synced").unwrap();
@@ -245,6 +246,7 @@ mod tests {
         fs::File::open(disk.path()).unwrap().sync_all().unwrap();
         file.write_all(b", not synced").unwrap();
         fs::write(&lost, b"not synced").unwrap();
+
         disk.cut().unwrap();
         assert!(
             file.write_all(b"more").and_then(|()| file.sync_all()).is_err(),
@@ -252,8 +254,10 @@ mod tests {
         );
         drop(file);
         disk.remount().unwrap();
+
         assert_eq!(fs::read(&kept).unwrap(), b"synced");
         assert!(!lost.exists());
+
         let mount = disk.path().to_owned();
         drop(disk);
         assert!(fs::read_dir(mount).unwrap().next().is_none(), "the disk is unmounted");
@@ -293,19 +297,23 @@ mod tests {
         };
         write(1 << 20).unwrap();
         fs::remove_file(&path).unwrap();
+
         disk.fill().unwrap();
         assert_eq!(write(1 << 20).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
         disk.free_space().unwrap();
         write(1 << 20).unwrap();
+
         disk.throttle(10).unwrap();
         let began = std::time::Instant::now();
         (0..5).for_each(|_| write(1).unwrap());
         assert!(began.elapsed().as_millis() > 500, "{:?}", began.elapsed());
         disk.unthrottle().unwrap();
+
         disk.make_read_only().unwrap();
         assert!(write(1).is_err());
         disk.remount().unwrap();
         write(5).unwrap();
+
         disk.fail().unwrap();
         assert!(write(1).is_err());
         disk.remount().unwrap();

@@ -89,8 +89,8 @@ fn await_packet(device: &Tun, due: Option<Instant>) {
 /// source and destination addresses (RFC 791), each of which is a member's index plus one.
 fn link_of(packet: &[u8]) -> Option<Link> {
     let is_ipv4 = packet.len() >= 20 && packet[0] >> 4 == 4;
-    let place = |byte: u8| usize::from(byte).checked_sub(1);
-    if is_ipv4 { Some((place(packet[15])?, place(packet[19])?)) } else { None }
+    let position = |byte: u8| usize::from(byte).checked_sub(1);
+    if is_ipv4 { Some((position(packet[15])?, position(packet[19])?)) } else { None }
 }
 
 /// Corrupts one byte of a UDP payload and clears the checksum, so that the receiver has to detect
@@ -120,7 +120,8 @@ mod tests {
             vec![0x45, 0, 0, 32, 0, 0, 0, 0, 64, UDP, 0, 0, 10, 77, 0, 1, 10, 77, 0, 3];
         packet.extend([1, 2, 3, 4, 0, 12, 9, 9, b'a', b'b', b'c', b'd']);
         assert_eq!(link_of(&packet), Some((0, 2)));
-        assert_eq!((link_of(&packet[..10]), link_of(&[0x60; 40])), (None, None));
+        assert_eq!(link_of(&packet[..10]), None);
+        assert_eq!(link_of(&[0x60; 40]), None);
         let before = packet.clone();
         corrupt(&mut packet, 6);
         assert_eq!(packet[..26], before[..26]);

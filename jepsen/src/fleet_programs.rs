@@ -1,5 +1,5 @@
-//! The managers and workers of the `fleet` workload. They are either this program, started again
-//! with a subcommand, or the Go module's programs.
+//! The managers and workers of the `fleet` workload. Each is either this binary, executed again
+//! with a hidden subcommand, or a program that is built from the Go module.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub struct GoPrograms {
 }
 
 impl GoPrograms {
-    /// Builds them into the build cache, unless they are current.
+    /// Builds the programs into the build cache. Go skips a program that is up to date.
     ///
     /// # Errors
     /// Go is not installed, or the build fails.
@@ -46,7 +46,7 @@ impl GoPrograms {
     }
 }
 
-/// See the module documentation.
+/// Hidden subcommands that run this binary as a manager or as a host of workers.
 #[derive(Subcommand, Debug)]
 pub enum FleetProgram {
     /// A manager, with the options that a run gives to `raft-kv start`
@@ -57,7 +57,8 @@ pub enum FleetProgram {
     Host(HostArgs),
 }
 
-/// Only a new manager gets its name and addresses.
+/// The options of a manager. The name and the addresses are passed only at the first start, and are
+/// read from the data directory afterwards. Fields that start with `_` are accepted and ignored.
 #[derive(Args, Debug)]
 pub struct ManagerArgs {
     #[arg(long)]
@@ -76,7 +77,8 @@ pub struct ManagerArgs {
     _retention: Option<String>,
 }
 
-/// The workers know a single manager, and must learn of the others.
+/// The options of a worker host. Its workers are given one manager's address, and must discover the
+/// other managers.
 #[derive(Args, Debug)]
 pub struct HostArgs {
     host: usize,
@@ -122,13 +124,13 @@ async fn host(HostArgs { host, manager, token }: HostArgs) -> Result<Infallible,
     for number in 0..WORKERS_PER_HOST {
         let name = format!("w{host}-{number}");
         let config = Config::new(&name, &name).manager(&manager).token(&token);
-        workers.spawn(work(Agent::start(config).await?, host, name));
+        workers.spawn(run_worker(Agent::start(config).await?, host, name));
     }
     workers.join_next().await.expect("a host has workers")?
 }
 
 /// Runs tasks that do nothing.
-async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible, BoxError> {
+async fn run_worker(mut agent: Agent, host: usize, name: String) -> Result<Infallible, BoxError> {
     let print = |change| println!("{}", json!(FleetEvent { at: SystemTime::now(), change }));
     let mut manager = None;
     loop {
@@ -138,8 +140,11 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
             print(FleetChange::Session { worker: name.clone(), manager: manager.clone() });
         }
 
-        let Some(changes) = changes.ok().transpose()? else { continue };
-        // The tasks of the previous process stopped when it exited.
+        // The timeout only serves to report a change of manager.
+        let Ok(changes) = changes else { continue };
+        let changes = changes?;
+
+        // Inherited tasks died with the previous process, so report them as stopped too.
         for id in changes.stop.into_iter().chain(changes.inherited) {
             print(FleetChange::Stop { id: id.clone() });
             agent.reporter().report(id, TaskState::Shutdown);

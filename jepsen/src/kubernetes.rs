@@ -299,9 +299,9 @@ impl Kubernetes {
 
             let mut last = String::new();
             let completed = wait_for(&format!("{name} has completed"), LIMIT, || {
-                let ended = run(&command, &[])?;
-                last = ended.to_string();
-                Ok((ended.code == Some(0)).then_some(()))
+                let output = run(&command, &[])?;
+                last = output.to_string();
+                Ok((output.code == Some(0)).then_some(()))
             });
             completed.map_err(|why| format!("{why}; the last attempt was {last}"))?;
         }
@@ -324,10 +324,10 @@ impl Kubernetes {
     ///
     /// # Errors
     /// It can't be run.
-    pub fn exec(&self, pod: &str, words: &[&str]) -> Result<CommandOutput, String> {
+    pub fn exec(&self, pod: &str, args: &[&str]) -> Result<CommandOutput, String> {
         let Pod { template, network, .. } = self.pods.get(pod).ok_or("there is no such pod")?;
         let mut container = template["spec"]["containers"][0].clone();
-        container["args"] = words.into();
+        container["args"] = args.into();
         run(&self.command(pod, &template["spec"], &container, *network)?, &[])
     }
 

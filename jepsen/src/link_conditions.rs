@@ -248,12 +248,12 @@ mod tests {
     fn links_are_independent_and_repeatable() {
         let conditions = LinkConditions { lost: 0.5, jitter: 9 * MS, ..LinkConditions::default() };
         assert_eq!(carried(conditions, 200), carried(conditions, 200));
+
         let (now, mut simulator) = (Instant::now(), LinkSimulator::new(1));
         simulator.set(LINK, LinkConditions { lost: 1.0, ..conditions }, now);
-        assert_eq!(
-            (simulator.carry(LINK, 1, now).len(), simulator.carry((1, 0), 1, now).len()),
-            (0, 1)
-        );
+        assert_eq!(simulator.carry(LINK, 1, now).len(), 0);
+        assert_eq!(simulator.carry((1, 0), 1, now).len(), 1);
+
         simulator.set(
             LINK,
             LinkConditions { flap_interval: Some(MS), ..LinkConditions::default() },
@@ -266,6 +266,7 @@ mod tests {
         );
         assert_eq!(simulator.stop_flapping(), [(1, 0)]);
         assert_eq!(simulator.carry(LINK, 1, now).len(), 0, "what was there before goes on");
+
         simulator.clear();
         assert_eq!(simulator.carry(LINK, 1, now).len(), 1);
     }

@@ -93,9 +93,9 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed. An error means that the run could not begin.
 fn run_command_line() -> Result<bool, String> {
-    let words =
+    let argv =
         suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
-    let args = Args::parse_from(words);
+    let args = Args::parse_from(argv);
     let runtime = || tokio::runtime::Runtime::new().expect("the runtime starts");
 
     if let Some(program) = args.program {
@@ -202,7 +202,7 @@ fn write_report(
     nemesis: &str,
     result: &Result<Vec<Verdict>, String>,
 ) -> Result<(), String> {
-    let words: Vec<&str> = options.workloads.iter().map(|workload| workload.name).collect();
+    let args: Vec<&str> = options.workloads.iter().map(|workload| workload.name).collect();
     let title = report::ReportTitle {
         command: format!(
             "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} \
@@ -211,7 +211,7 @@ fn write_report(
             options.seed,
             options.nodes,
             options.duration.as_secs(),
-            words.join(","),
+            args.join(","),
             options.clients,
             options.think.as_millis(),
             if options.canary { " --canary" } else { "" },

@@ -268,11 +268,11 @@ impl Drop for Network {
     }
 }
 
-fn ip(words: &str) -> Result<(), String> {
-    let ended = Command::new("ip").args(words.split_whitespace()).stdin(Stdio::null()).output();
-    let ended = ended.map_err(|error| unsupported(&format!("ip: {error}")))?;
-    if ended.status.success() {
+fn ip(args: &str) -> Result<(), String> {
+    let ended = Command::new("ip").args(args.split_whitespace()).stdin(Stdio::null()).output();
+    let output = ended.map_err(|error| unsupported(&format!("ip: {error}")))?;
+    if output.status.success() {
         return Ok(());
     }
-    Err(unsupported(&format!("ip {words}: {}", String::from_utf8_lossy(&ended.stderr).trim())))
+    Err(unsupported(&format!("ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }

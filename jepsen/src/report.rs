@@ -81,20 +81,20 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
 
 /// The index of the event that a violation refers to, by its number (`event N`) or by a key.
 fn referenced_event(history: &[Event], violation: &str) -> Option<usize> {
-    let words: Vec<&str> = violation.split_whitespace().collect();
+    let args: Vec<&str> = violation.split_whitespace().collect();
     let number = |word: &str| {
         word.trim_matches(|symbol: char| !symbol.is_ascii_digit()).parse::<usize>().ok()
     };
     let numbers =
-        words.windows(2).filter(|pair| pair[0].ends_with("event") || pair[0].ends_with("events"));
+        args.windows(2).filter(|pair| pair[0].ends_with("event") || pair[0].ends_with("events"));
     let at = numbers.filter_map(|pair| number(pair[1])).find(|at| *at < history.len());
 
     at.or_else(|| {
         let plain = |word: &&str| word.trim_matches([',', ':', ';', '"']).to_owned();
-        let words: BTreeSet<String> = words.iter().map(plain).collect();
+        let args: BTreeSet<String> = args.iter().map(plain).collect();
         history
             .iter()
-            .rposition(|event| event.key.as_ref().is_some_and(|key| words.contains(key.as_str())))
+            .rposition(|event| event.key.as_ref().is_some_and(|key| args.contains(key.as_str())))
     })
 }
 
@@ -141,13 +141,13 @@ fn kinds(operations: &[Operation]) -> String {
                    <th>median</th><th>maximum</th></tr>"
             .to_owned();
 
-    for (f, ([done, refused, unknown], mut times)) in kinds {
+    for (f, ([done, error, unknown], mut times)) in kinds {
         times.sort_by(f64::total_cmp);
         let name = serde_json::to_string(&f).expect("a kind is valid JSON");
         let (median, slowest) = (percentile(&times, 0.5), percentile(&times, 1.0));
         let _ = write!(
             out,
-            "<tr><td>{}</td><td>{done}</td><td>{refused}</td><td>{unknown}</td><td>{median:.1} ms</td>\
+            "<tr><td>{}</td><td>{done}</td><td>{error}</td><td>{unknown}</td><td>{median:.1} ms</td>\
              <td>{slowest:.0} ms</td></tr>",
             name.trim_matches('"')
         );
@@ -170,8 +170,8 @@ fn milliseconds(invoke: &Event, end: &Event) -> f64 {
 
 /// The given percentile (0 to 1) of sorted times.
 fn percentile(times: &[f64], part: f64) -> f64 {
-    let place = (times.len() as f64 * part) as usize;
-    times.get(place.min(times.len().saturating_sub(1))).copied().unwrap_or(0.0)
+    let position = (times.len() as f64 * part) as usize;
+    times.get(position.min(times.len().saturating_sub(1))).copied().unwrap_or(0.0)
 }
 
 /// The faults as bands: name with members, begin and end in seconds.

@@ -84,7 +84,7 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
 
     let program = options.member_program()?;
     let mut cluster =
-        Cluster::start_in(&options.binary, &nodes, options.nodes, resources, program)?;
+        Cluster::start_with_resources(&options.binary, &nodes, options.nodes, resources, program)?;
     if let Some(other) = &options.other_binary {
         cluster.set_other_build(other);
     }

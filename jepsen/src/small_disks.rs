@@ -39,7 +39,7 @@ const WRITERS: usize = 8;
 
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Writes must resume within this time after the keys are gone.
-const RESUME_LIMIT: Duration = Duration::from_secs(30);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for anything else.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// A disk counts as full once writes have been rejected for this long.
@@ -60,7 +60,9 @@ struct Values {
 /// A member has exited, a request has failed unexpectedly, or something has taken too long.
 pub async fn run(binary: &Path, dir: &Path) -> Result<Vec<Verdict>, String> {
     let disks = DedicatedResources { disk_bytes: Some(DISK_BYTES), ..DedicatedResources::DISKS };
-    let start = || Cluster::start_in(binary, &dir.join("nodes"), 3, disks, MemberProgram::Server);
+    let start = || {
+        Cluster::start_with_resources(binary, &dir.join("nodes"), 3, disks, MemberProgram::Server)
+    };
     let cluster = block_in_place(start)?;
     let client = cluster.connect(&[SERVING]).await?.with_timeout(PATIENCE);
     let mut run = Run { cluster, client, keys: 0, began: Instant::now(), slowest: Duration::ZERO };
@@ -148,7 +150,7 @@ impl Run {
         block_in_place(|| self.cluster.stop(FULLEST))?;
         self.write_bytes(16 * MIB).await?;
         self.cluster.disk(FULLEST)?.leave_free(12 * MIB)?;
-        self.cluster.start_again(FULLEST)?;
+        self.cluster.begin_restart(FULLEST)?;
 
         let has_alarm = async |client: &Client| {
             client.info().await.is_ok_and(|(_, info)| !info.disk_low.is_empty())
@@ -270,7 +272,7 @@ impl Run {
     async fn await_writes(&mut self) -> Result<(), String> {
         let began = Instant::now();
         let accepts = async |client: &Client| client.put("probe", "").await.is_ok();
-        self.wait_for("writes to resume", RESUME_LIMIT, accepts).await?;
+        self.wait_for("writes to resume", RESUME_TIMEOUT, accepts).await?;
 
         self.slowest = self.slowest.max(began.elapsed());
         self.keys = 0;

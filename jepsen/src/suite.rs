@@ -115,26 +115,28 @@ impl std::fmt::Display for Suite {
 ///
 /// # Errors
 /// The suite does not exist. The error lists the existing ones.
-pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
-    let given = |option: &str| {
-        let at = words.iter().position(|word| word.split('=').next() == Some(option))?;
-        let inline = words[at].split_once('=').map(|(_, value)| value.to_owned());
-        Some(inline.or_else(|| words.get(at + 1).cloned()).unwrap_or_default())
+pub fn expand(mut args: Vec<String>) -> Result<Vec<String>, String> {
+    let option_value = |option: &str| {
+        let at = args.iter().position(|word| word.split('=').next() == Some(option))?;
+        let inline = args[at].split_once('=').map(|(_, value)| value.to_owned());
+        Some(inline.or_else(|| args.get(at + 1).cloned()).unwrap_or_default())
     };
 
-    let Some(name) = given("--suite").filter(|name| !SCRIPTED.contains(&name.as_str())) else {
-        return Ok(words);
+    let Some(name) = option_value("--suite").filter(|name| !SCRIPTED.contains(&name.as_str()))
+    else {
+        return Ok(args);
     };
     let Some(suite) = SUITES.iter().find(|suite| suite.name == name) else {
-        let known: Vec<&str> = SUITES.iter().map(|suite| suite.name).chain(SCRIPTED).collect();
-        return Err(format!("unknown suite {name:?}; available: {}", known.join(", ")));
+        let suite_names: Vec<&str> =
+            SUITES.iter().map(|suite| suite.name).chain(SCRIPTED).collect();
+        return Err(format!("unknown suite {name:?}; available: {}", suite_names.join(", ")));
     };
 
-    let seconds = given("--seconds").is_none().then_some(["--seconds", SECONDS]);
+    let seconds = option_value("--seconds").is_none().then_some(["--seconds", SECONDS]);
     let rest =
         [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
-    words.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
-    Ok(words)
+    args.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
+    Ok(args)
 }
 
 #[cfg(test)]
@@ -164,8 +166,8 @@ mod tests {
     #[test]
     fn a_suite_expands_to_options() {
         let spelled = |line: &str| {
-            let words = line.split_whitespace().map(str::to_owned).collect();
-            expand(words).map(|words| words.join(" "))
+            let args = line.split_whitespace().map(str::to_owned).collect();
+            expand(args).map(|args| args.join(" "))
         };
         assert_eq!(spelled("jepsen --nodes 3").unwrap(), "jepsen --nodes 3");
         let suite = SUITES.iter().find(|suite| suite.name == "trust").expect("the suite exists");

@@ -1,6 +1,8 @@
-//! Components that use the disk: the Raft log with its syncs, and the state machine on RocksDB.
-//! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured. With
-//! the feature `memory` also the state machine on the simulator's store.
+//! Benchmarks of the components that use the disk: the Raft log, and the state machine on RocksDB.
+//! With the feature `memory`, the state machine is also measured on the simulator's store.
+//!
+//! The data is stored in `$BENCH_DIR` or in a temporary directory, which must be on the disk that
+//! you want to measure.
 
 use std::path::Path;
 
@@ -18,7 +20,7 @@ const ENTRY_BYTES: usize = 300;
 /// Number of keys in the store from which a range is read.
 const KEYS: u64 = 10_000;
 /// Number of entries after which the log is truncated, so that segments are reused.
-const CUT: u64 = 20_000;
+const TRUNCATE_INTERVAL: u64 = 20_000;
 
 fn log(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("log: append entries of 300 B and sync");
@@ -27,11 +29,12 @@ fn log(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
             let dir = bench_dir();
             let (mut log, mut writer) = empty_log(dir.path());
-            let (mut number, mut cut) = (0, 1);
+            let (mut number, mut truncated_at) = (0, 1);
             let mut next = || {
                 number += 1;
                 number
             };
+
             bencher.iter_batched(
                 || (),
                 |()| {
@@ -40,9 +43,14 @@ fn log(criterion: &mut Criterion) {
                         (from..from + batch).map(|index| data::entry(index, ENTRY_BYTES)).collect();
                     let write = log.stage(next(), None, &entries);
                     writer.write(write).unwrap();
-                    if log.last_index() > cut + CUT {
-                        cut = log.last_index();
-                        let meta = SnapshotMeta { index: cut, term: 1, ..SnapshotMeta::default() };
+
+                    if log.last_index() > truncated_at + TRUNCATE_INTERVAL {
+                        truncated_at = log.last_index();
+                        let meta = SnapshotMeta {
+                            index: truncated_at,
+                            term: 1,
+                            ..SnapshotMeta::default()
+                        };
                         let write = log.stage_truncate(next(), &meta);
                         writer.write(write).unwrap();
                     }
@@ -80,6 +88,7 @@ fn apply_on<S: StateStore>(
                 index += 1;
                 data::committed(index, index * puts, puts)
             };
+
             bencher.iter_batched(
                 entry,
                 |entry| machine.apply(vec![entry]).unwrap(),
@@ -96,11 +105,13 @@ fn range(criterion: &mut Criterion) {
     for index in 0..KEYS / 100 {
         machine.apply(vec![data::committed(index + 2, index * 100, 100)]).unwrap();
     }
+
     let request = RangeRequest {
         range: KeyRange::span(data::key(KEYS / 2), "key0"),
         limit: 100,
         ..RangeRequest::default()
     };
+
     criterion.bench_function("state machine on RocksDB: read 100 of 10000 keys", |bencher| {
         bencher.iter(|| {
             let (_, found) =

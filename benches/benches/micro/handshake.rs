@@ -1,6 +1,8 @@
-//! The cost of a TLS handshake: a member's listener with all checks of this project, and rustls
-//! alone with its own verifier. Both use the same certificates and the same client, in memory and
-//! without sockets. Sessions are not resumed, so each handshake verifies the certificates.
+//! The cost of a TLS handshake with a member's listener and all its checks, compared with plain
+//! rustls.
+//!
+//! Both cases use the same certificates and the same client, in memory and without sockets.
+//! Sessions are not resumed, so each handshake verifies the certificates.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -26,34 +28,37 @@ fn credentials(root: &RootKey, node: u64, role: Role) -> Credentials {
     root.issue_credentials(&subject, SystemTime::now(), LEAF_VALIDITY).unwrap()
 }
 
-fn roots(of: &Credentials) -> Arc<RootCertStore> {
+fn roots(credentials: &Credentials) -> Arc<RootCertStore> {
     let mut store = RootCertStore::empty();
-    of.roots.iter().for_each(|root| store.add(root.clone().into()).unwrap());
+    credentials.roots.iter().for_each(|root| store.add(root.clone().into()).unwrap());
     Arc::new(store)
 }
 
-fn own(of: &Credentials) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
-    let chain = of.chain.iter().map(|cert| cert.clone().into()).collect();
-    (chain, PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(of.key.clone())))
+fn chain_and_key(
+    credentials: &Credentials,
+) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    let chain = credentials.chain.iter().map(|cert| cert.clone().into()).collect();
+    (chain, PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(credentials.key.clone())))
 }
 
-fn client(of: &Credentials) -> Arc<ClientConfig> {
-    let (chain, key) = own(of);
+fn client(credentials: &Credentials) -> Arc<ClientConfig> {
+    let (chain, key) = chain_and_key(credentials);
     let builder = ClientConfig::builder_with_provider(provider());
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
-        .with_root_certificates(roots(of))
+        .with_root_certificates(roots(credentials))
         .with_client_auth_cert(chain, key)
         .unwrap();
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
-fn rustls_alone(of: &Credentials) -> Arc<ServerConfig> {
-    let (chain, key) = own(of);
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots(of), provider()).build().unwrap();
+fn rustls_alone(credentials: &Credentials) -> Arc<ServerConfig> {
+    let (chain, key) = chain_and_key(credentials);
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials), provider())
+        .build()
+        .unwrap();
     let builder = ServerConfig::builder_with_provider(provider());
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -72,11 +77,13 @@ fn shake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> ServerConnec
     let mut client = ClientConnection::new(client.clone(), name).unwrap();
     let mut server = ServerConnection::new(server.clone()).unwrap();
     let mut bytes = Vec::with_capacity(8192);
+
     while client.is_handshaking() || server.is_handshaking() {
         client.write_tls(&mut bytes).unwrap();
         server.read_tls(&mut bytes.as_slice()).unwrap();
         server.process_new_packets().unwrap();
         bytes.clear();
+
         server.write_tls(&mut bytes).unwrap();
         client.read_tls(&mut bytes.as_slice()).unwrap();
         client.process_new_packets().unwrap();
@@ -90,11 +97,13 @@ fn handshake(criterion: &mut Criterion) {
     let (member, alice) =
         (credentials(&root, 1, Role::Manager), credentials(&root, 2, Role::Client));
     let client = client(&alice);
+
     let mut group = criterion.benchmark_group("TLS handshake with client certificates");
     let alone = rustls_alone(&member);
     group.bench_function("rustls alone", |bencher| {
         bencher.iter(|| black_box(shake(&client, &alone)))
     });
+
     let live = LiveTrust::new(member).unwrap();
     let policy = Default::default();
     let listener = live.https_config(&[], &policy);

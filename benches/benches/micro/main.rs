@@ -1,4 +1,4 @@
-//! The benchmarks of criterion. `cargo test` runs each of them once.
+//! The Criterion microbenchmarks. `cargo test` runs each of them once.
 
 mod disk;
 mod handshake;

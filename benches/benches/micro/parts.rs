@@ -30,12 +30,14 @@ fn consensus(criterion: &mut Criterion) {
     let append =
         messages.into_iter().find(|message| message.entry_count() > 0).expect("an append was sent");
     let encoded = append.to_bytes();
+
     group.bench_function("encode an append of 16 puts", |bencher| {
         bencher.iter(|| append.to_bytes())
     });
     group.bench_function("decode an append of 16 puts", |bencher| {
         bencher.iter(|| PeerMessage::from_bytes(black_box(encoded.clone())).unwrap());
     });
+
     group.bench_function("replicate an entry of 16 puts to two members and commit it", |bencher| {
         let mut pair = Pair::new();
         let before = pair.committed();

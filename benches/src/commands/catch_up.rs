@@ -1,8 +1,8 @@
-//! `bench catch-up`: a rolling restart over a limited link. One member misses some writes. Shortly
-//! after it has returned, the next member is killed, so that writes depend on the member that is
-//! behind. Each case runs on a new cluster of etcd, and then on one of raft-kv.
+//! `bench catch-up`: a rolling restart over a limited link.
 //!
-//! Both use the simulated links of `jepsen/`, which need root.
+//! One member misses some writes. Shortly after it returns, the next member is killed, so new
+//! writes depend on the member that is behind. Each case runs on a new etcd cluster, and then on a
+//! new raft-kv cluster. Both use the simulated links of `jepsen/`, which need root.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ const READ_PAUSE: Duration = Duration::from_millis(10);
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time until the cluster accepts writes again.
-const LIMIT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Measures how long a member of etcd and of raft-kv takes to catch up over a limited link
 #[derive(clap::Args)]
@@ -52,7 +52,7 @@ struct Case {
 struct Outcome {
     /// From the start of the returning member until the first write succeeds.
     time: Duration,
-    /// What the other members have sent to it by then.
+    /// The bytes that the other members have sent to it by then.
     sent_bytes: u64,
 }
 
@@ -99,7 +99,7 @@ async fn measure(args: &Args, case: Case, mut server: Server) -> Result<Outcome>
         value: data::value_of(VALUE_BYTES as usize),
         ..put_request(key(number))
     };
-    fill_with(&server, 0..values, 2, LoadMode::Hundreds, put).await?;
+    fill_with(&server, 0..values, 2, LoadMode::BatchesOf100, put).await?;
 
     let link = LinkConditions {
         rate: Some(args.mbit * 125_000),
@@ -111,10 +111,10 @@ async fn measure(args: &Args, case: Case, mut server: Server) -> Result<Outcome>
     let readers = Load::start(case.has_reader.into(), READ_PAUSE, move |_, _| read(reads.clone()));
 
     let began = Instant::now();
-    server.start_again(behind)?;
+    server.begin_restart(behind)?;
     sleep(HEAD_START).await;
     server.kill(next)?;
-    retry(LIMIT, async || write(channel.clone()).await).await?;
+    retry(STEP_TIMEOUT, async || write(channel.clone()).await).await?;
     let outcome =
         Outcome { time: began.elapsed(), sent_bytes: server.network()?.bytes_sent_to(behind) };
 

@@ -1,7 +1,8 @@
-//! `bench compare`: compares etcd with raft-kv, three members each, in one run: the same
-//! machine, client program, disk and kind of certificates, with fsync enabled. While one server is
-//! measured the other is suspended (SIGSTOP). They alternate, so that drift of the machine affects
-//! both.
+//! `bench compare`: compares three members of etcd with three members of raft-kv.
+//!
+//! Both use the same machine, disk, client program and kind of certificates, and both sync their
+//! logs. While one server is measured, the other is suspended with SIGSTOP. They take turns, so
+//! that changes in the machine's speed affect both.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::compare::large_data::{self, DATA_SETS};
 use crate::compare::metric::Metrics;
 use crate::compare::results::{CALLERS, ComparedWorkload, Report};
 use crate::compare::targets::workloads_with_targets;
-use crate::compare::workload::{DataSet, KEYS, WORKLOADS, Workload, cell};
+use crate::compare::workload::{DataSet, KEYS, WORKLOADS, Workload, measure_workload};
 use crate::compare::{deletes, idle, many_keys};
 use crate::error::Result;
 use crate::load::{put_for, warm_up};
@@ -28,7 +29,7 @@ use crate::program::DataArgs;
 use crate::{data, host};
 
 /// Duration of the baseline measurements of the disk and of TLS.
-const ALONE: Duration = Duration::from_secs(2);
+const BASELINE_DURATION: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
 const PARTS: [&str; 10] = [
     "baseline",
@@ -100,6 +101,7 @@ impl Args {
                 .filter(|(_, clients)| wanted(clients))
                 .collect();
         }
+
         let wanted = WORKLOADS.into_iter().filter(|(_, word, _)| self.wants(word));
         let each = |(workload, ..): (Workload, _, _)| {
             workload.clients(&self.clients).into_iter().map(move |clients| (workload, clients))
@@ -132,6 +134,7 @@ pub async fn run(args: Args) -> Result {
     if args.serve_noop {
         return serve_noop(&args.data.dir).await;
     }
+
     let dir = args.data.temp_dir("compare-")?;
     let mut report = Report {
         about: json!({
@@ -148,8 +151,10 @@ pub async fn run(args: Args) -> Result {
         baseline: baseline(&args, dir.path()).await?,
         ..Report::default()
     };
+
     take_turns(&args, dir.path(), &mut report).await?;
     many_keys(&args, dir.path(), &mut report).await?;
+
     let during = args.during();
     for (data, word, name) in DATA_SETS {
         on_new_clusters(&args, word, &mut report, async |server, metrics| {
@@ -167,9 +172,11 @@ pub async fn run(args: Args) -> Result {
         deletes::expiry(server, leases, metrics).await
     })
     .await?;
+
     if args.wants("idle") {
         idle(&args, dir.path(), &mut report).await?;
     }
+
     let markdown = report.markdown();
     print!("{markdown}");
     let json = format!("{:#}\n", report.json());
@@ -181,6 +188,7 @@ pub async fn run(args: Args) -> Result {
         "compare: saved the report in {}/compare.md, .json and .html",
         args.data.dir.display()
     );
+
     match report.excluded().len() {
         0 => Ok(()),
         excluded => {
@@ -192,22 +200,26 @@ pub async fn run(args: Args) -> Result {
 /// Measures the limits that apply to both servers. The disk is always measured, because all writes
 /// depend on it.
 async fn baseline(args: &Args, dir: &Path) -> Result<Baseline> {
-    let syncs = host::syncs_per_second(dir, ALONE)?;
+    let syncs = host::syncs_per_second(dir, BASELINE_DURATION)?;
     if !args.wants("baseline") {
         return Ok(Baseline { syncs, ..Baseline::default() });
     }
-    let round_trips = round_trips_per_second(dir, ALONE)?;
+
+    let round_trips = round_trips_per_second(dir, BASELINE_DURATION)?;
     let server = start_noop(&dir.join("noop"))?;
     let mut noop = Vec::new();
     for workload in [Workload::Put, Workload::Get] {
         for clients in workload.clients(&args.clients) {
-            let seen = cell(&server, DataSet::SMALL, 0, workload, clients, args.during()).await;
-            if let Some(error) = seen.error {
+            let result =
+                measure_workload(&server, DataSet::SMALL, 0, workload, clients, args.during())
+                    .await;
+            if let Some(error) = result.error {
                 return Err(format!("the server that does nothing: {error}").into());
             }
-            noop.push((workload, clients, seen));
+            noop.push((workload, clients, result));
         }
     }
+
     Ok(Baseline { syncs, round_trips, noop })
 }
 
@@ -216,19 +228,21 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
     let row =
         |(workload, clients)| ComparedWorkload { workload, clients, seen: Default::default() };
     report.rows = args.workloads().into_iter().map(row).collect();
+
     let mut clusters = Vec::new();
     for server in args.servers().into_iter().filter(|_| !report.rows.is_empty()) {
         let cluster = args.start(server, dir)?;
         ready(&cluster).await?;
-        fill(&cluster, KEYS, 1, LoadMode::Hundreds).await?;
-        cluster.run(false)?;
+        fill(&cluster, KEYS, 1, LoadMode::BatchesOf100).await?;
+        cluster.suspend()?;
         clusters.push((server, cluster));
     }
+
     for round in 1..=args.rounds {
         // The order alternates (A B, then B A), so that steady drift favors neither server.
         clusters.reverse();
         for (server, cluster) in clusters.iter().rev() {
-            cluster.run(true)?;
+            cluster.resume()?;
             ready(cluster).await?;
             let first = cluster.leader().await?;
             let (name, pids) = (cluster.name, cluster.pids());
@@ -236,21 +250,29 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
                 "compare: round {round}, {name}: processes {pids:?}, the leader is {}",
                 pids[first]
             );
+
             for row in &mut report.rows {
-                let seen =
-                    cell(cluster, DataSet::SMALL, first, row.workload, row.clients, args.during())
-                        .await;
+                let result = measure_workload(
+                    cluster,
+                    DataSet::SMALL,
+                    first,
+                    row.workload,
+                    row.clients,
+                    args.during(),
+                )
+                .await;
                 eprintln!(
                     "compare: round {round}, {name}: {}: {:.0}/s, {:.1} µs of CPU each {}",
                     row.name(),
-                    seen.rate(),
-                    seen.cost(),
-                    seen.error.as_deref().unwrap_or_default()
+                    result.rate(),
+                    result.cpu_micros_each(),
+                    result.error.as_deref().unwrap_or_default()
                 );
-                row.seen[*server].push(seen);
+                row.seen[*server].push(result);
             }
-            cluster.run(false)?;
+            cluster.suspend()?;
         }
+
         if args.wants("client") && args.bin.is_some() && args.servers().contains(&1) {
             let rate = in_process_client(&dir.join(format!("client-{round}")), args.during()).await;
             match rate {
@@ -259,9 +281,11 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
             }
         }
     }
+
     for (_, mut cluster) in clusters {
-        cluster.run(true)?;
-        // Not killed, because a build that counts what it executes writes the counts when it exits.
+        cluster.resume()?;
+        // Stop the members gracefully, because an instrumented build writes its profile when it
+        // exits.
         let stopped = (0..MEMBERS).try_for_each(|index| cluster.stop(index));
         report.failed.extend(stopped.err().map(|why| why.to_string()));
     }
@@ -273,17 +297,18 @@ async fn in_process_client(dir: &Path, during: Duration) -> Result<f64> {
     let nodes = start(dir, 3).await?;
     let client = nodes[leader(&nodes).await?].client();
     warm_up(&client, CALLERS).await;
-    let seen = put_for(&client, CALLERS, during).await;
+    let result = put_for(&client, CALLERS, during).await;
     eprintln!(
         "compare: in-process client: {:.0} puts/s, {} errors",
-        seen.rate(),
-        seen.failed.len()
+        result.rate(),
+        result.failed.len()
     );
+
     shut_down(nodes).await?;
-    if seen.failed.is_empty() {
-        Ok(seen.rate())
+    if result.failed.is_empty() {
+        Ok(result.rate())
     } else {
-        Err(format!("{} puts failed", seen.failed.len()).into())
+        Err(format!("{} puts failed", result.failed.len()).into())
     }
 }
 
@@ -293,6 +318,7 @@ async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result {
     if keys == 0 && !args.wants("failover") {
         return Ok(());
     }
+
     for server in args.servers() {
         let mut cluster = args.start(server, &dir.join("many"))?;
         let metrics = &mut report.metrics[server];
@@ -304,7 +330,7 @@ async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result {
     Ok(())
 }
 
-/// Measures a part on a new cluster of each server, if it is wanted.
+/// If `part` was requested, measures it on a new cluster of each server.
 async fn on_new_clusters(
     args: &Args,
     part: &str,

@@ -34,7 +34,7 @@ const NODE_BYTES: usize = 500;
 const OBJECT_BYTES: usize = 3000;
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 const PAGE_KEYS: i64 = 500;
-/// Kubernetes compacts every five minutes. This fits several compactions into a run.
+/// Kubernetes compacts every five minutes. A shorter interval fits several compactions into a run.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
 const SAMPLE_SECONDS: u64 = 10;
 
@@ -75,8 +75,10 @@ pub async fn run(args: Args) -> Result {
         true => Vec::new(),
         false => measure(&args, Server::etcd("etcd", &of_etcd)?, &of_etcd).await?,
     };
+
     let of_ours = dir.path().join("raft-kv");
     let ours = measure(&args, Server::raft_kv(&args.cluster.bin, &of_ours)?, &of_ours).await?;
+
     println!("| median (highest) of the intervals | etcd | raft-kv |\n|---|---:|---:|");
     for (at, name) in MEASURES.iter().enumerate() {
         let cell = |samples: &[Sample]| {
@@ -87,6 +89,7 @@ pub async fn run(args: Args) -> Result {
         };
         println!("| {name} | {} | {} |", cell(&etcd), cell(&ours));
     }
+
     let file = args.cluster.data.dir.join("kubernetes.svg");
     plot(&file, &etcd, &ours)?;
     println!("\nThe plots are in {}.", file.display());
@@ -97,7 +100,7 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
     ready(&server).await?;
     eprintln!("kubernetes: {}: loading {} objects", server.name, args.objects);
     let object = |number| put(format!("/registry/pods/{number:09}").into(), OBJECT_BYTES);
-    fill_with(&server, 0..args.objects, 4, LoadMode::Hundreds, object).await?;
+    fill_with(&server, 0..args.objects, 4, LoadMode::BatchesOf100, object).await?;
 
     let channels: Vec<Channel> =
         server.endpoints.iter().map(|endpoint| server.channel(endpoint)).collect();
@@ -105,6 +108,7 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
     for endpoint in &server.endpoints {
         connections.push(Connection::open(endpoint, server.tls.clone()).await?);
     }
+
     let clients = Clients::default();
     let start = Instant::now();
     let node = |(number, connection)| {
@@ -114,7 +118,8 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
         (0..args.nodes).zip(connections.iter().cycle()).map(node).collect();
     let watchers: FuturesUnordered<_> =
         channels.iter().map(|channel| clients.watch(channel, args.nodes)).collect();
-    // The clients end only if they fail.
+
+    // The clients only return if they fail.
     let failed = tokio::select! {
         samples = clients.sample(&server, dir, args.seconds) => return samples,
         failed = nodes.try_collect::<()>() => failed,
@@ -134,7 +139,7 @@ fn put(key: Bytes, bytes: usize) -> PutRequest {
 /// What the clients have observed.
 #[derive(Default)]
 struct Clients {
-    /// In microseconds from when they were due, since the last sample.
+    /// The latency of each renewal since the last sample, in microseconds from when it was due.
     renewals: RefCell<Vec<u32>>,
     last_list: Cell<Duration>,
     /// When the list in progress began.
@@ -148,6 +153,7 @@ impl Clients {
         let mut revision = 0;
         loop {
             sleep_until(due).await;
+
             let unchanged = Compare {
                 target: CompareTarget::Mod.into(),
                 key: key.clone(),
@@ -157,19 +163,22 @@ impl Clients {
             let write = RequestOp { request: Some(Op::RequestPut(put(key.clone(), NODE_BYTES))) };
             let request =
                 TxnRequest { compare: vec![unchanged], success: vec![write], failure: vec![] };
+
             let response: TxnResponse = connection.call("/etcdserverpb.KV/Txn", request).await?;
             revision = response
                 .header
                 .filter(|_| response.succeeded)
                 .ok_or("a comparison has failed")?
                 .revision;
+
             self.revision.set(revision);
             self.renewals.borrow_mut().push(micros(due.elapsed()));
             due += RENEWAL_INTERVAL;
         }
     }
 
-    /// Fails if a revision is missing, or comes later than a whole round of renewals.
+    /// Watches all keys. Fails if a revision is missing, or if the watch lags by more than a whole
+    /// round of renewals.
     async fn watch(&self, channel: &Channel, nodes: u32) -> Result {
         let all = WatchCreateRequest {
             key: "/".into(),
@@ -181,6 +190,7 @@ impl Clients {
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mut responses =
             client.watch(stream::iter([request]).chain(stream::pending())).await?.into_inner();
+
         let mut last = None;
         while let Some(response) = responses.message().await?.filter(|response| !response.canceled)
         {
@@ -205,6 +215,7 @@ impl Clients {
             lists.tick().await;
             let began = Instant::now();
             self.listing_since.set(Some(began));
+
             let mut client = KvClient::new(channel.clone());
             let mut request = RangeRequest {
                 key: "/registry/pods/".into(),
@@ -222,13 +233,15 @@ impl Clients {
                 request.key =
                     [&page.kvs.last().ok_or("objects are missing")?.key[..], &[0]].concat().into();
             }
+
             self.last_list.set(began.elapsed());
             self.listing_since.set(None);
         }
         Ok(())
     }
 
-    /// As Kubernetes does, up to the revision at the time of the previous compaction.
+    /// Compacts periodically. As in Kubernetes, each compaction goes up to the revision that was
+    /// current at the previous one.
     async fn compact(&self, channel: &Channel) -> Result {
         loop {
             let revision = self.revision.get();
@@ -244,19 +257,20 @@ impl Clients {
     async fn sample(&self, server: &Server, dir: &Path, seconds: u64) -> Result<Vec<Sample>> {
         let mut samples = Vec::new();
         for _ in 0..seconds / SAMPLE_SECONDS {
-            let before = server.processor_time();
+            let before = server.cpu_time();
             sleep(Duration::from_secs(SAMPLE_SECONDS)).await;
+
             let renewals = self.renewals.take();
             if renewals.is_empty() {
                 return Err(format!("{}: no renewal within {SAMPLE_SECONDS} s", server.name).into());
             }
+
             let listing = self.listing_since.get().map_or(Duration::ZERO, |since| since.elapsed());
             let sample = [
                 quantile(&renewals, 0.5),
                 quantile(&renewals, 0.99),
                 self.last_list.get().max(listing).as_secs_f64(),
-                server.processor_time().saturating_sub(before).as_secs_f64()
-                    / SAMPLE_SECONDS as f64,
+                server.cpu_time().saturating_sub(before).as_secs_f64() / SAMPLE_SECONDS as f64,
                 server.resident().iter().sum::<u64>() as f64 / 1e6,
                 host::dir_bytes(dir)? as f64 / 1e6,
             ];

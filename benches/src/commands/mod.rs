@@ -1,4 +1,4 @@
-//! The subcommands of `bench` that measure times.
+//! The subcommands of `bench` that measure time, as opposed to counting instructions.
 
 mod catch_up;
 mod compare;
@@ -12,7 +12,7 @@ mod stall;
 use crate::error::Result;
 use crate::program::run_measurement;
 
-/// A measurement. The comment on its arguments is its help.
+/// A benchmark. Its help text is the doc comment of its arguments.
 #[derive(clap::Subcommand)]
 #[allow(missing_docs)]
 pub enum Measurement {
@@ -32,12 +32,14 @@ impl Measurement {
     /// Measures, and prints the results.
     ///
     /// # Errors
-    /// The measurement has failed, or a signal has ended it.
+    /// Fails if the benchmark fails or is interrupted by a signal.
     pub fn run(self) -> Result {
-        // Members in this process need a thread for each processor. Mere clients get half of them:
-        // with more threads, they would mostly wake each other and interrupt the members.
+        // Benchmarks that run members in this process need a thread for each core. Benchmarks that
+        // only run clients get half as many, because additional threads would mostly wake each
+        // other and interrupt the members.
         let all = std::thread::available_parallelism().map_or(1, usize::from);
         let half = all.div_ceil(2);
+
         match self {
             Self::CatchUp(args) => {
                 raft_kv_jepsen::network::enter(true)?;

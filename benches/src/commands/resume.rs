@@ -18,7 +18,7 @@ use crate::error::Result;
 use crate::program::ClusterArgs;
 
 const CONNECTIONS: usize = 50;
-const LIMIT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Measures how fast watchers of keys and prefixes catch up with a long history, in etcd and
 /// raft-kv
@@ -37,12 +37,12 @@ pub struct Args {
     value_bytes: usize,
 }
 
-/// Whose keys the history has changed.
+/// The two kinds of watchers, by how much of the history concerns them.
 #[derive(Clone, Copy)]
 enum Watchers {
-    /// Each has one event, at the end.
+    /// Each watcher receives a single event, at the end of the history.
     Quiet,
-    /// Each change is an event for one of them.
+    /// Every change in the history is an event for one of the watchers.
     Busy,
 }
 
@@ -60,6 +60,7 @@ pub async fn run(args: Args) -> Result {
     let etcd = measure(&args, Server::etcd("etcd", &dir.path().join("etcd"))?).await?;
     let ours =
         measure(&args, Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?).await?;
+
     println!(
         "| seconds until all have caught up (CPU time of the members) | etcd | raft-kv |\n|---|---:|---:|"
     );
@@ -73,6 +74,7 @@ pub async fn run(args: Args) -> Result {
 async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
     ready(&server).await?;
     eprintln!("resume: {}: writing {} changes", server.name, args.changes);
+
     let cases = [(Watchers::Quiet, 1), (Watchers::Busy, args.changes.div_ceil(args.watchers))];
     for (watchers, events) in cases.into_iter().rev() {
         let put = |number| PutRequest {
@@ -80,13 +82,15 @@ async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
             value: data::value_of(args.value_bytes),
             ..PutRequest::default()
         };
-        fill_with(&server, 0..events * args.watchers, 4, LoadMode::Hundreds, put).await?;
+        fill_with(&server, 0..events * args.watchers, 4, LoadMode::BatchesOf100, put).await?;
     }
+
     let mut cells = Vec::new();
     for (watchers, events) in cases {
         server.stop(0)?;
-        server.start_again(0)?;
+        server.begin_restart(0)?;
         ready(&server).await?;
+
         let channels =
             Vec::from_iter((0..CONNECTIONS).map(|_| server.channel(&server.endpoints[0])));
         let watch = |(number, channel)| {
@@ -97,13 +101,14 @@ async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
                 events,
             )
         };
-        let used = server.processor_time();
+
+        let used = server.cpu_time();
         let began = Instant::now();
         let all = try_join_all((0..args.watchers).zip(channels.iter().cycle()).map(watch));
-        timeout(LIMIT, all)
+        timeout(STEP_TIMEOUT, all)
             .await
-            .map_err(|_| format!("{}: events are missing after {LIMIT:?}", server.name))??;
-        let used = server.processor_time() - used;
+            .map_err(|_| format!("{}: events are missing after {STEP_TIMEOUT:?}", server.name))??;
+        let used = server.cpu_time() - used;
         cells.push(format!("{:.1} ({:.1})", began.elapsed().as_secs_f64(), used.as_secs_f64()));
     }
     Ok(cells)
@@ -122,6 +127,7 @@ async fn catch_up(channel: &Channel, range: KeyRange, events: u64) -> Result {
     let requests = stream::iter([request]).chain(stream::pending());
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(requests).await?.into_inner();
+
     let mut version = 0;
     while version < events {
         let response = responses.message().await?.filter(|response| !response.canceled);

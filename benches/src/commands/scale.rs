@@ -16,19 +16,19 @@ use crate::error::Result;
 use crate::program::ClusterArgs;
 use crate::{data, host};
 
-/// The most clients that load the keys.
+/// The maximum number of clients that load the keys.
 const LOADERS: u64 = 64;
-/// The most bytes of values that they send at once. A member rejects writes if too many wait.
+/// The maximum bytes of values in flight, because a member rejects writes if too many are queued.
 const LOAD_BYTES: u64 = 8 << 20;
-/// The most keys that are overwritten after the load.
+/// The maximum number of keys that are overwritten after the load.
 const OVERWRITES: u64 = 1_000_000;
 /// The load is measured in this many parts, to show whether writes become slower.
 const PARTS: u64 = 10;
-/// A prime number above the highest number of keys. Its multiples visit each key once, with a part
-/// of the whole key space in every batch.
+/// A prime that is larger than the maximum number of keys. Its multiples visit every key once, and
+/// spread each batch over the whole key space.
 const STRIDE: u64 = 1_618_033_999;
 /// A compaction that takes longer has failed.
-const COMPACT_LIMIT: Duration = Duration::from_secs(3600);
+const COMPACT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Measures a cluster with very many keys
 #[derive(clap::Args)]
@@ -54,7 +54,8 @@ pub struct Args {
 }
 
 impl Args {
-    /// Puts the keys at these positions of an order: see [`key_at`]. Returns how long that took.
+    /// Puts the keys at the positions `numbers` in the order of [`key_at`], and returns how long
+    /// that took.
     async fn load(&self, server: &Server, numbers: Range<u64>, stride: u64) -> Result<Duration> {
         let (keys, bytes) = (self.keys, self.value_bytes as usize);
         let put = move |number| PutRequest {
@@ -62,11 +63,11 @@ impl Args {
             value: data::value_of(bytes),
             ..PutRequest::default()
         };
-        let loaders = LOADERS.min(LOAD_BYTES / (LoadMode::Hundreds.keys() * self.value_bytes));
-        fill_with(server, numbers, loaders, LoadMode::Hundreds, put).await
+        let loaders = LOADERS.min(LOAD_BYTES / (LoadMode::BatchesOf100.keys() * self.value_bytes));
+        fill_with(server, numbers, loaders, LoadMode::BatchesOf100, put).await
     }
 
-    /// Prints the line of a step that has processed this many keys.
+    /// Prints the table row for a step that has processed `keys` keys.
     fn report(
         &self,
         server: &Server,
@@ -83,8 +84,9 @@ impl Args {
         let rate = keys
             .map_or_else(|| "-".to_owned(), |keys| format!("{:.0}", keys as f64 / took.max(1e-9)));
         println!("| {step} | {took:.2} | {rate} | {memory} | {disk} |");
+
         match self.max_memory {
-            Some(most) if memory > most => {
+            Some(limit) if memory > limit => {
                 Err(format!("{step}: a member has used {memory} MB of memory").into())
             }
             _ => Ok(()),
@@ -104,10 +106,12 @@ pub async fn run(args: Args) -> Result {
     members.run_json(0, &["quota", "set", "off"]).map_err(String::from)?;
     let mut cluster = Server::of_members(members)?;
     ready(&cluster).await?;
+
     println!("{} keys, values of {} bytes, {} members", args.keys, args.value_bytes, args.members);
     println!("{}\n", host::describe());
     println!("| step | seconds | keys/s | MB of memory, largest member | MB on disk, all |");
     println!("|---|---:|---:|---:|---:|");
+
     let stride = if args.scattered { STRIDE } else { 1 };
     for part in 1..=PARTS {
         let numbers = args.keys * (part - 1) / PARTS..args.keys * part / PARTS;
@@ -115,13 +119,17 @@ pub async fn run(args: Args) -> Result {
         let took = args.load(&cluster, numbers, stride).await?;
         args.report(&cluster, dir, &format!("load up to {end} keys"), Some(count), took)?;
     }
+
     let count = OVERWRITES.min(args.keys);
     let took = args.load(&cluster, 0..count, STRIDE).await?;
     args.report(&cluster, dir, &format!("overwrite {count} scattered keys"), Some(count), took)?;
+
     let took = compact(&cluster).await?;
     args.report(&cluster, dir, "compact the history", None, took)?;
+
     let took = restart(&mut cluster).await?;
     args.report(&cluster, dir, "restart after SIGKILL, until the first read", None, took)?;
+
     let took = catch_up(&mut cluster).await?;
     args.report(&cluster, dir, "catch-up of an empty member", Some(args.keys), took)
 }
@@ -135,9 +143,9 @@ async fn compact(server: &Server) -> Result<Duration> {
         let revision = written.into_inner().header.map_or(0, |header| header.revision);
         match client.compact(CompactionRequest { revision, physical: true }).await {
             Ok(_) => return Ok(began.elapsed()),
-            // A request waits for some seconds only. The members continue in the meantime.
+            // The request times out after a few seconds, but the members keep compacting.
             Err(status)
-                if status.message().contains("timed out") && began.elapsed() < COMPACT_LIMIT => {}
+                if status.message().contains("timed out") && began.elapsed() < COMPACT_TIMEOUT => {}
             Err(status) => return Err(format!("compaction: {status}").into()),
         }
     }

@@ -1,5 +1,5 @@
-//! `bench slow-member`: what clients lose while members are slow instead of dead. Each fault is
-//! injected into a new cluster of etcd, and then into one of raft-kv.
+//! `bench slow-member`: what clients lose while members are slow rather than dead. Each fault is
+//! injected into a new etcd cluster, and then into a new raft-kv cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,13 +25,13 @@ use crate::wait::retry;
 /// The number of leases, and their TTL in seconds. Each is renewed once a second.
 const LEASES: u64 = 10;
 const TTL: i64 = 5;
-/// The number of writers. The first gives up a request after a second, the second after two, and so
-/// on.
+/// The number of writers. The first writer's timeout is one second, the second writer's is two
+/// seconds, and so on.
 const WRITERS: u64 = 6;
-/// A slow member runs for the first time, and is suspended for the second.
+/// How long a slow member runs, and how long it is then suspended.
 const DUTY_CYCLE: (Duration, Duration) = (Duration::from_millis(6), Duration::from_millis(54));
 /// Maximum time until the cluster serves again.
-const LIMIT: Duration = Duration::from_secs(180);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Measures the longest gap between writes and the lost leases while members of etcd and raft-kv
 /// are slow
@@ -74,6 +74,7 @@ pub async fn run(args: Args) -> Result {
                 .await?;
         rows.push(json!({ "fault": fault, "etcd": etcd, "raft_kv": ours }));
     }
+
     print_json(
         &json!({ "host": before, "seconds": args.seconds, "leases": LEASES, "faults": rows }),
     )
@@ -84,18 +85,20 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
     let leader = server.leader().await?;
     let others = [1, 2].map(|step| (leader + step) % MEMBERS);
     let channels = others.map(|index| server.channel(&server.endpoints[index]));
+
     for id in 1..=LEASES as i64 {
         LeaseClient::new(channels[0].clone())
             .lease_grant(LeaseGrantRequest { id, ttl: TTL })
             .await?;
     }
-    let either = channels.clone();
+
+    let followers = channels.clone();
     let renewers = Load::start(LEASES, Duration::from_secs(1), move |lease, number| {
-        renew(either[(lease + number) as usize % 2].clone(), lease as i64 + 1)
+        renew(followers[(lease + number) as usize % 2].clone(), lease as i64 + 1)
     });
-    let either = channels.clone();
+    let followers = channels.clone();
     let writers = Load::start(WRITERS, Duration::from_millis(10), move |writer, number| {
-        write(either[(writer + number) as usize % 2].clone(), Duration::from_secs(writer + 1))
+        write(followers[(writer + number) as usize % 2].clone(), Duration::from_secs(writer + 1))
     });
     sleep(Duration::from_secs(2)).await;
 
@@ -117,7 +120,9 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
                 sleep(time).await;
                 let killed = server.kill(leader);
                 bulk.stop().await;
-                let served = retry(LIMIT, async || write(channels[0].clone(), LIMIT).await).await;
+                let served =
+                    retry(STEP_TIMEOUT, async || write(channels[0].clone(), STEP_TIMEOUT).await)
+                        .await;
                 is_over.store(true, Ordering::Relaxed);
                 killed.and(served)
             };
@@ -126,14 +131,17 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
             slowed.and(served)?;
         }
     }
-    retry(LIMIT, async || write(channels[0].clone(), LIMIT).await).await?;
+
+    retry(STEP_TIMEOUT, async || write(channels[0].clone(), STEP_TIMEOUT).await).await?;
     sleep(Duration::from_secs(2)).await;
 
     let mut leases_lost = 0;
     for id in 1..=LEASES as i64 {
-        leases_lost +=
-            u64::from(retry(LIMIT, async || renew(channels[0].clone(), id).await).await? <= 0);
+        leases_lost += u64::from(
+            retry(STEP_TIMEOUT, async || renew(channels[0].clone(), id).await).await? <= 0,
+        );
     }
+
     renewers.stop().await;
     Ok(Losses {
         longest_write_gap_seconds: writers.stop().await.longest_gap().as_secs_f64(),

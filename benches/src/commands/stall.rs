@@ -26,10 +26,10 @@ const PREFIX: &str = "key/";
 const LEASE_TTL: Duration = Duration::from_secs(2);
 /// How long the clients are measured before the rollback.
 const CALM: Duration = Duration::from_secs(3);
-/// They pause between requests, because the goal is to measure waiting and not to create load.
+/// Clients pause between requests, because they are there to measure latency, not to create load.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Polling interval for memory, and period of the timer whose delay is measured, which is that of a
-/// heartbeat.
+/// How often memory usage is sampled. It equals the heartbeat interval, so the same timer shows how
+/// late a heartbeat could be.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures how long other requests wait during a rollback
@@ -58,12 +58,15 @@ pub async fn run(args: Args) -> Result {
     let nodes = start(dir.path(), 3).await?;
     let client = nodes[leader(&nodes).await?].client();
     put_keys(&client, 512, 0..args.keys).await;
+
     let mut rows = Vec::new();
     for changed in if args.all { vec![args.keys] } else { args.changed } {
         let point = format!("p{changed}");
         client.create_point(&point, NewPoint::default()).await?;
         put_keys(&client, 256, data::spread(changed, args.keys)).await;
+
         let ((), calm) = run_with_clients(&nodes, args.clients, sleep(CALM)).await?;
+
         let rollback = timed(client.rollback(&point, Some(PREFIX.into())));
         let resident = host::resident_bytes(std::process::id());
         let over = Arc::new(AtomicBool::new(false));
@@ -76,11 +79,13 @@ pub async fn run(args: Args) -> Result {
             over.store(true, Ordering::Relaxed);
             measured
         };
+
         let changes = join_all(nodes.iter().map(|node| leadership_changes(node, &over)));
         let (changes, measured) = tokio::join!(changes, measured);
         let (done, during) = measured?;
         let (peak, late) = monitor.join().expect("the monitor does not panic");
         let ((_, done), took) = done?;
+
         // The terms reveal elections that retries would hide.
         let terms = nodes.iter().map(|node| node.leadership().borrow().term).collect::<Vec<_>>();
         rows.push(json!({
@@ -96,14 +101,15 @@ pub async fn run(args: Args) -> Result {
             "before_rollback": calm,
         }));
     }
+
     shut_down(nodes).await?;
     print_json(
         &json!({ "keys": args.keys, "members": 3, "clients": 2 * args.clients, "host": before, "rounds": rows }),
     )
 }
 
-/// The peak resident bytes and the longest timer delay until `over` is set. It needs its own
-/// thread, like the threads of the members: a heartbeat may be as late as this timer.
+/// Returns the peak resident bytes and the longest timer delay until `over` is set. This runs on a
+/// dedicated thread, as the members' heartbeats do.
 fn monitor(over: &AtomicBool) -> (u64, Duration) {
     let (mut peak, mut late) = (0, Duration::ZERO);
     while !over.load(Ordering::Relaxed) {

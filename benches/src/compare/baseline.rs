@@ -1,4 +1,4 @@
-//! The baseline that no server can beat on this machine: its disk alone, TLS alone, and a gRPC
+//! The baselines that no server can beat on this machine: the disk alone, TLS alone, and a gRPC
 //! server that does nothing.
 
 use std::io::{Read, Write};
@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 
 use super::clusters::Server;
 use super::etcd::{CERTIFICATE, KEY, ROOT, certificates, client_tls};
-use super::window::CellResult;
+use super::window::WorkloadResult;
 use super::workload::Workload;
 use crate::data;
 use crate::error::Result;
@@ -43,7 +43,7 @@ pub struct Baseline {
     /// Round trips per second, see [`round_trips_per_second`]; 0 if they were not measured.
     pub round_trips: f64,
     /// The results of a server that does nothing, by workload and number of clients.
-    pub noop: Vec<(Workload, u64, CellResult)>,
+    pub noop: Vec<(Workload, u64, WorkloadResult)>,
 }
 
 /// Size of a request and of its response when TLS alone is measured; the same as for a put.
@@ -56,8 +56,10 @@ fn server_tls(dir: &Path) -> Result<Arc<ServerConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(dir.join(ROOT))?)?;
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+
     let own = CertificateDer::from_pem_file(dir.join(CERTIFICATE))?;
     let key = PrivateKeyDer::from_pem_file(dir.join(KEY))?;
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(clients.build()?)
@@ -66,8 +68,8 @@ fn server_tls(dir: &Path) -> Result<Arc<ServerConfig>> {
     Ok(Arc::new(config))
 }
 
-/// Round trips per second of one connection over loopback and TLS, one after the other, with
-/// messages as large as a put.
+/// Measures sequential round trips per second over one TLS connection on loopback, with messages of
+/// the same size as a put.
 ///
 /// # Errors
 /// The connection failed.
@@ -76,6 +78,7 @@ pub fn round_trips_per_second(dir: &Path, during: Duration) -> Result<f64> {
     let (server, client) = (server_tls(dir)?, client_tls(dir)?);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let addr = listener.local_addr()?;
+
     std::thread::spawn(move || {
         let Ok((stream, _)) = listener.accept() else { return };
         let (Ok(()), Ok(session)) = (stream.set_nodelay(true), ServerConnection::new(server))
@@ -96,9 +99,11 @@ fn ping(client: Arc<ClientConfig>, addr: SocketAddr, during: Duration) -> Result
     let session = ClientConnection::new(client, name)?;
     let mut stream = StreamOwned::new(session, stream);
     let mut message = [7; MESSAGE_BYTES];
+
     // The handshake is not measured.
     stream.write_all(&message)?;
     stream.read_exact(&mut message)?;
+
     let (began, mut count) = (Instant::now(), 0);
     while began.elapsed() < during {
         stream.write_all(&message)?;
@@ -126,24 +131,28 @@ pub fn start_noop(dir: &Path) -> Result<Server> {
 pub async fn serve_noop(dir: &Path) -> Result {
     let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     println!("{}", json!({ "url": format!("https://{}", listener.local_addr()?) }));
+
     let acceptor = TlsAcceptor::from(server_tls(dir)?);
     let kv = KeyValue { key: "key".into(), value: data::value(), ..KeyValue::default() };
     let router = Routes::new(KvServer::new(NoopKv(kv))).prepare().into_axum_router();
+
     loop {
         let (stream, _) = listener.accept().await?;
         let (acceptor, router) = (acceptor.clone(), router.clone());
         tokio::spawn(async move {
             let _ = stream.set_nodelay(true);
             let Ok(stream) = acceptor.accept(stream).await else { return };
+
             let (service, in_flight) = (TowerToHyperService::new(router), InFlight::default());
             let stream = CoalescingStream::new(stream, in_flight.clone());
             let service = service_fn(move |request| {
-                let (in_flight, answer) = (in_flight.clone(), service.call(request));
+                let (in_flight, response) = (in_flight.clone(), service.call(request));
                 async move {
-                    let _under_way = in_flight;
-                    answer.await
+                    let _in_flight = in_flight;
+                    response.await
                 }
             });
+
             let _ = http_builder(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
@@ -154,37 +163,43 @@ pub async fn serve_noop(dir: &Path) -> Result {
 /// Responds to every range with one key, and to everything else with an empty response.
 struct NoopKv(KeyValue);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Kv for NoopKv {
     type RangeStreamStream = tokio_stream::Empty<Result<pb::RangeStreamResponse, Status>>;
 
-    async fn range(&self, _: Request<pb::RangeRequest>) -> Answer<pb::RangeResponse> {
+    async fn range(&self, _: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let kvs = vec![self.0.clone()];
         Ok(Response::new(pb::RangeResponse { kvs, count: 1, ..Default::default() }))
     }
 
-    async fn range_stream(&self, _: Request<pb::RangeRequest>) -> Answer<Self::RangeStreamStream> {
+    async fn range_stream(
+        &self,
+        _: Request<pb::RangeRequest>,
+    ) -> RpcResult<Self::RangeStreamStream> {
         Ok(Response::new(tokio_stream::empty()))
     }
 
-    async fn put(&self, _: Request<pb::PutRequest>) -> Answer<pb::PutResponse> {
+    async fn put(&self, _: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         Ok(Response::new(pb::PutResponse::default()))
     }
 
     async fn delete_range(
         &self,
         _: Request<pb::DeleteRangeRequest>,
-    ) -> Answer<pb::DeleteRangeResponse> {
+    ) -> RpcResult<pb::DeleteRangeResponse> {
         Ok(Response::new(pb::DeleteRangeResponse::default()))
     }
 
-    async fn txn(&self, _: Request<pb::TxnRequest>) -> Answer<pb::TxnResponse> {
+    async fn txn(&self, _: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         Ok(Response::new(pb::TxnResponse::default()))
     }
 
-    async fn compact(&self, _: Request<pb::CompactionRequest>) -> Answer<pb::CompactionResponse> {
+    async fn compact(
+        &self,
+        _: Request<pb::CompactionRequest>,
+    ) -> RpcResult<pb::CompactionResponse> {
         Ok(Response::new(pb::CompactionResponse::default()))
     }
 }

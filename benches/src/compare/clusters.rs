@@ -1,5 +1,5 @@
-//! The measured servers: processes with mutual TLS and their data on the disk to be measured,
-//! usually on loopback. Dropping a server ends its processes.
+//! The servers under test. They run as processes with mutual TLS, usually on loopback, and store
+//! their data on the disk that is being measured. Dropping a server kills its processes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::wait::retry;
 /// Members of each cluster.
 pub const MEMBERS: usize = 3;
 /// Maximum time that a cluster may be without a leader.
-const LEADER_LIMIT: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_MEMBERS: &str = "the server that does nothing has no members";
 
 /// A server that is measured.
@@ -54,12 +54,13 @@ impl Server {
     /// A raft-kv cluster that already runs.
     ///
     /// # Errors
-    /// It issues no certificate.
+    /// Fails if the cluster does not issue a client certificate.
     pub fn of_members(cluster: Cluster) -> Result<Self> {
         let out = cluster.dir().join("certificate");
         cluster
             .run_json(0, &["cert", "issue", "bench", "--out", &out.to_string_lossy()])
             .map_err(String::from)?;
+
         let tls = tls_config(
             &out.join("cacert.pem"),
             Some((&out.join("cert.pem"), &out.join("key.pem"))),
@@ -81,16 +82,22 @@ impl Server {
         Self::of_etcd(name, dir, Etcd::start(dir, MEMBERS, None)?)
     }
 
-    /// Like [`raft_kv`](Self::raft_kv), with a [`network`](Self::network) of their own.
+    /// Like [`raft_kv`](Self::raft_kv), but in a simulated [`network`](Self::network).
     ///
     /// # Errors
     /// A member can't be started, or the process has not entered a network namespace.
     pub fn raft_kv_in_network(binary: &Path, dir: &Path) -> Result<Self> {
         let resources = DedicatedResources::NETWORK;
-        Self::of_members(Cluster::start_in(binary, dir, MEMBERS, resources, MemberProgram::Server)?)
+        Self::of_members(Cluster::start_with_resources(
+            binary,
+            dir,
+            MEMBERS,
+            resources,
+            MemberProgram::Server,
+        )?)
     }
 
-    /// Like [`etcd`](Self::etcd), with a [`network`](Self::network) of their own.
+    /// Like [`etcd`](Self::etcd), but in a simulated [`network`](Self::network).
     ///
     /// # Errors
     /// A member can't be started, or the process has not entered a network namespace.
@@ -143,18 +150,29 @@ impl Server {
         }
     }
 
-    /// Resumes or suspends the members. While suspended they use no CPU time.
+    /// Suspends the members, so that they use no CPU time.
     ///
     /// # Errors
     /// A member has exited.
-    pub fn run(&self, runs: bool) -> Result {
-        let signal = if runs { Signal::CONT } else { Signal::STOP };
+    pub fn suspend(&self) -> Result {
+        self.signal(Signal::STOP)
+    }
+
+    /// Resumes the members after [`suspend`](Self::suspend).
+    ///
+    /// # Errors
+    /// A member has exited.
+    pub fn resume(&self) -> Result {
+        self.signal(Signal::CONT)
+    }
+
+    fn signal(&self, signal: Signal) -> Result {
         Ok(self.pids().into_iter().try_for_each(|pid| send_signal(pid, signal))?)
     }
 
     /// CPU time of all members so far.
-    pub fn processor_time(&self) -> Duration {
-        self.pids().into_iter().map(host::processor_time_of).sum()
+    pub fn cpu_time(&self) -> Duration {
+        self.pids().into_iter().map(host::cpu_time_of).sum()
     }
 
     /// Context switches of all members so far.
@@ -179,7 +197,7 @@ impl Server {
         }
     }
 
-    /// Stops a member as an operator does, and waits until it has exited.
+    /// Stops a member gracefully, and waits until it has exited.
     ///
     /// # Errors
     /// The member is not running, or does not exit.
@@ -195,9 +213,9 @@ impl Server {
     ///
     /// # Errors
     /// The member can't be started.
-    pub fn start_again(&mut self, index: usize) -> Result {
+    pub fn begin_restart(&mut self, index: usize) -> Result {
         match &mut self.processes {
-            Processes::RaftKv(cluster) => Ok(cluster.start_again(index)?),
+            Processes::RaftKv(cluster) => Ok(cluster.begin_restart(index)?),
             Processes::Etcd(etcd) => etcd.launch(index, "existing"),
             Processes::Noop(_) => Err(NO_MEMBERS.into()),
         }
@@ -218,6 +236,7 @@ impl Server {
             }
             Processes::Noop(_) => return Err(NO_MEMBERS.into()),
         };
+
         Ok(self.channel(&EtcdEndpoint::parse(&url)?))
     }
 
@@ -244,7 +263,8 @@ impl Server {
             }
             Err(format!("{}: there is no leader; {why}", self.name).into())
         };
-        retry(LEADER_LIMIT, find).await
+
+        retry(LEADER_TIMEOUT, find).await
     }
 }
 

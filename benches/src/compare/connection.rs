@@ -1,8 +1,8 @@
-//! A gRPC connection for calls with one short request and one response.
+//! A minimal gRPC client for unary calls with short requests.
 //!
-//! The clients share the processors with the server that they measure, and an HTTP/2 library costs
-//! them as much as a read costs raft-kv. So this module writes the frames itself (RFC 9113), as a
-//! library would. It does not decode headers: a call has succeeded if its response has a message.
+//! The clients share the CPUs with the server that they measure, and an HTTP/2 library would cost
+//! them as much as a read costs raft-kv. This module therefore writes the frames itself (RFC 9113).
+//! It does not decode headers, and considers a call successful if its response contains a message.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -62,7 +62,7 @@ impl Connection {
     pub async fn open(endpoint: &EtcdEndpoint, tls: Arc<ClientConfig>) -> Result<Self, Status> {
         let stream = endpoint.connect(Some(&tls)).await.map_err(failed)?;
         let (calls, queue) = mpsc::unbounded_channel();
-        // If it fails, so do its calls.
+        // If the connection fails, its pending calls fail too, so the task's result can be ignored.
         tokio::spawn(Http2::new().run(stream, queue));
         Ok(Self(calls))
     }
@@ -81,6 +81,7 @@ impl Connection {
     ) -> Result<R, Status> {
         let request = encode(&request);
         assert!(request.len() <= MAX_FRAME_BYTES, "a request fits into one frame");
+
         let (caller, response) = oneshot::channel();
         self.0.send(Call { path, request, response: BytesMut::new(), caller }).map_err(failed)?;
         let response = response.await.map_err(|_| failed("the connection has failed"))?;
@@ -101,7 +102,8 @@ struct Http2 {
     send_window: usize,
     /// Bytes received since the last update of the receive window.
     received: u32,
-    /// The values in the server's table of headers, newest first. They are too few to be evicted.
+    /// The values in the server's dynamic header table, newest first. There are too few for any to
+    /// be evicted.
     header_table: VecDeque<&'static str>,
 }
 
@@ -113,6 +115,7 @@ impl Http2 {
             send_window: DEFAULT_WINDOW,
             ..Self::default()
         };
+
         let window = RECEIVE_WINDOW.to_be_bytes();
         new.send(
             SETTINGS,
@@ -136,7 +139,7 @@ impl Http2 {
                 call = calls.recv() => {
                     let Some(call) = call else { return Ok(()) };
                     self.unsent.push_back(call);
-                    // The other callers that have just got their responses share this write.
+                    // Let other callers that have just received their responses share this write.
                     tokio::task::yield_now().await;
                     self.unsent.extend(std::iter::from_fn(|| calls.try_recv().ok()));
                 }
@@ -149,11 +152,13 @@ impl Http2 {
                     }
                 }
             }
+
             while self.send_window >= MAX_FRAME_BYTES
                 && let Some(call) = self.unsent.pop_front()
             {
                 self.begin(call);
             }
+
             stream.write_all_buf(&mut self.output).await?;
             stream.flush().await?;
         }
@@ -175,15 +180,18 @@ impl Http2 {
         self.next_stream += 2;
     }
 
-    /// The headers of a call (RFC 7541). Each is sent once, and from then on as its index.
+    /// Encodes the headers of a call with HPACK (RFC 7541). Each header is sent in full once, and
+    /// as a table index from then on.
     fn headers(&mut self, path: &'static str) -> Vec<u8> {
         const INDEXED: u8 = 0x80;
         const NEW_ENTRY: u8 = 0x40;
         const METHOD_POST: u8 = 3;
         const SCHEME_HTTPS: u8 = 7;
         const NEWEST_ENTRY: u8 = 62;
+
         let mut block = Vec::with_capacity(8);
         block.extend([INDEXED | METHOD_POST, INDEXED | SCHEME_HTTPS]);
+
         let headers = [
             (":authority", "localhost"),
             (":path", path),
@@ -195,6 +203,7 @@ impl Http2 {
                 block.push(INDEXED | (NEWEST_ENTRY + age as u8));
                 continue;
             }
+
             self.header_table.push_front(value);
             block.push(NEW_ENTRY);
             for text in [name, value] {
@@ -213,6 +222,7 @@ impl Http2 {
         let kind = header.get_u8();
         let flags = header.get_u8();
         let stream = header.get_u32();
+
         match kind {
             DATA => self.receive_data(stream, payload),
             HEADERS if flags & END_STREAM != 0 => self.end(stream),
@@ -232,6 +242,7 @@ impl Http2 {
             }
             response.put_slice(data);
         }
+
         self.received += data.len() as u32;
         if self.received >= RECEIVE_WINDOW / 2 {
             let increment = std::mem::take(&mut self.received);

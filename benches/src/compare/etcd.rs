@@ -82,6 +82,7 @@ impl Etcd {
             .member_add(add)
             .await
             .map_err(|status| format!("member add: {status}"))?;
+
         let url = new.client.clone();
         self.members.push(new);
         self.launch(self.members.len() - 1, "existing").map(|()| url)
@@ -97,21 +98,27 @@ impl Etcd {
             .enumerate()
             .map(|(number, member)| format!("n{number}={}", member.peer));
         let (all, member) = (all.collect::<Vec<_>>().join(","), &self.members[index]);
+
         let name = format!("n{index}");
         let mut command = test_kit::etcd(&name, &file(&name), &member.client, &member.peer, &all)?;
         command.args(["--initial-cluster-state", state]);
-        // The same quota as that of raft-kv.
+
+        // Use the same quota as raft-kv.
         command.args(["--quota-backend-bytes", "8589934592", "--log-level", "warn"]);
-        for (side, asks) in [("", "--client-cert-auth"), ("peer-", "--peer-client-cert-auth")] {
-            command.arg(asks).arg(format!("--{side}trusted-ca-file")).arg(file(ROOT));
+        for (side, require_cert) in
+            [("", "--client-cert-auth"), ("peer-", "--peer-client-cert-auth")]
+        {
+            command.arg(require_cert).arg(format!("--{side}trusted-ca-file")).arg(file(ROOT));
             command.arg(format!("--{side}cert-file")).arg(file(CERTIFICATE));
             command.arg(format!("--{side}key-file")).arg(file(KEY));
         }
+
         if let Some(network) = &self.network {
             let mut in_network = network.command(index, command.get_program());
             in_network.args(command.get_args());
             command = in_network;
         }
+
         self.members[index].process = Some(Process::start_in(&self.dir, &name, &command)?);
         Ok(())
     }
@@ -124,8 +131,8 @@ pub const CERTIFICATE: &str = "both.pem";
 /// The key of that certificate.
 pub const KEY: &str = "both-key.pem";
 
-/// Writes a root certificate, and one P-256 certificate for servers, peers and clients, like those
-/// of raft-kv.
+/// Writes a root certificate, and a single certificate for servers, peers and clients. Like
+/// raft-kv's certificates, it uses P-256.
 ///
 /// # Errors
 /// A file can't be written.
@@ -137,6 +144,7 @@ pub fn certificates(dir: &Path) -> Result {
 fn certificates_for(dir: &Path, mut hosts: Vec<String>) -> Result {
     hosts.push("127.0.0.1".to_owned());
     fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "root");
@@ -144,8 +152,10 @@ fn certificates_for(dir: &Path, mut hosts: Vec<String>) -> Result {
         params,
         KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
     )?;
+
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let leaf = CertificateParams::new(hosts)?.signed_by(&key, &root)?;
+
     for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())]
     {
         fs::write(dir.join(name), text).map_err(|error| format!("{name}: {error}"))?;

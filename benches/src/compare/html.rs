@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use raft_kv_jepsen::html::{END, begin, escape};
 
 use super::results::Report;
-use super::window::CellResult;
+use super::window::WorkloadResult;
 
 /// Width of the plots in pixels, and of the names on their left.
 const WIDTH: f64 = 1000.0;
@@ -46,28 +46,34 @@ fn plots(report: &Report) -> String {
         ],
         name: format!("{} {}", target.compared.what, target.target),
     });
-    let cells = |of: fn(&CellResult) -> f64, with_baseline: bool| -> Vec<Dots> {
+
+    let cells = |statistic: fn(&WorkloadResult) -> f64, with_baseline: bool| -> Vec<Dots> {
         let both = report.rows.iter().map(|row| {
-            let [etcd, ours] = row.pair(of).of;
+            let [etcd, ours] = row.pair(statistic).of;
             Dots { name: row.name(), groups: vec![(ETCD, etcd), (OURS, ours)] }
         });
         let noop = report.baseline.noop.iter().filter(|_| with_baseline).map(
             |(workload, clients, seen)| Dots {
                 name: format!("server that does nothing: {}, {clients}", workload.name()),
-                groups: vec![(BASELINE, vec![of(seen)])],
+                groups: vec![(BASELINE, vec![statistic(seen)])],
             },
         );
         both.chain(noop).collect()
     };
+
     let [one, two] = report.names;
     let servers = [(ETCD, one), (OURS, two), (BASELINE, "a server that does nothing")];
     plot(
         "Ratio of raft-kv to etcd",
         &[(OURS, "minimum, median, maximum"), (TARGET, "target")],
         &ratios.collect::<Vec<_>>(),
-    ) + &plot("Requests or events per second", &servers, &cells(CellResult::rate, true))
-        + &plot("CPU time of the members per request, µs", &servers, &cells(CellResult::cost, true))
-        + &plot("Median latency, ms", &servers, &cells(CellResult::median, true))
+    ) + &plot("Requests or events per second", &servers, &cells(WorkloadResult::rate, true))
+        + &plot(
+            "CPU time of the members per request, µs",
+            &servers,
+            &cells(WorkloadResult::cpu_micros_each, true),
+        )
+        + &plot("Median latency, ms", &servers, &cells(WorkloadResult::median, true))
 }
 
 /// Plots dots on a logarithmic scale; empty if there are none.
@@ -75,17 +81,20 @@ fn plot(title: &str, colors: &[(&str, &str)], lines: &[Dots]) -> String {
     let values =
         || lines.iter().flat_map(|line| &line.groups).flat_map(|(_, values)| values).copied();
     let positive = || values().filter(|value| *value > 0.0);
-    let (least, most) = (positive().fold(f64::MAX, f64::min), positive().fold(0.0, f64::max));
-    if most == 0.0 {
+    let (min, max) = (positive().fold(f64::MAX, f64::min), positive().fold(0.0, f64::max));
+    if max == 0.0 {
         return String::new();
     }
-    let (from, to) = (least.log10().floor(), (most.log10().floor() + 1.0));
+
+    let (from, to) = (min.log10().floor(), (max.log10().floor() + 1.0));
     let x = |value: f64| NAMES + (value.log10() - from) / (to - from) * (WIDTH - NAMES - 10.0);
     let height = lines.len() as f64 * LINE;
+
     let mut out = format!("<h2>{}</h2><p>", escape(title));
     for (color, name) in colors {
         let _ = write!(out, "<span style=\"color:{color}\">● {}</span> ", escape(name));
     }
+
     let _ = write!(out, "</p><svg viewBox=\"0 -14 {WIDTH} {}\" width=\"100%\">", height + 20.0);
     for power in from as i32..=to as i32 {
         let (at, value) = (x(10_f64.powi(power)), 10_f64.powi(power));
@@ -95,6 +104,7 @@ fn plot(title: &str, colors: &[(&str, &str)], lines: &[Dots]) -> String {
              <text x=\"{at:.1}\" y=\"-3\" text-anchor=\"middle\">{value}</text>"
         );
     }
+
     for (number, line) in lines.iter().enumerate() {
         let y = number as f64 * LINE + LINE / 2.0;
         let _ = write!(out, "<text x=\"0\" y=\"{:.1}\">{}</text>", y + 4.0, escape(&line.name));

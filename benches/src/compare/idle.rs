@@ -6,7 +6,7 @@ use raft_kv::config::LogRetention;
 
 use super::clusters::Server;
 use super::keys::ready;
-use super::metric::{Metric, Metrics, note};
+use super::metric::{Metric, Metrics, record_metric};
 use crate::error::Result;
 use crate::host;
 
@@ -27,13 +27,15 @@ const FLUSH_TIME: Duration = Duration::from_secs(5);
 pub async fn measure(server: &Server, metrics: &mut Metrics) -> Result {
     ready(server).await?;
     tokio::time::sleep(LogRetention::default().flush_after + FLUSH_TIME).await;
+
     let written = || server.pids().into_iter().map(host::written_bytes_of).sum::<u64>();
-    let (began, processor, bytes) = (Instant::now(), server.processor_time(), written());
+    let (began, processor, bytes) = (Instant::now(), server.cpu_time(), written());
     tokio::time::sleep(DURATION).await;
     let (processor, bytes) =
-        (server.processor_time().saturating_sub(processor), written().saturating_sub(bytes));
+        (server.cpu_time().saturating_sub(processor), written().saturating_sub(bytes));
     let seconds = began.elapsed().as_secs_f64();
-    note(server, IDLE_CPU, vec![100.0 * processor.as_secs_f64() / seconds], metrics);
-    note(server, IDLE_WRITES, vec![bytes as f64 / seconds], metrics);
+
+    record_metric(server, IDLE_CPU, vec![100.0 * processor.as_secs_f64() / seconds], metrics);
+    record_metric(server, IDLE_WRITES, vec![bytes as f64 / seconds], metrics);
     Ok(())
 }

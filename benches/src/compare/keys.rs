@@ -17,14 +17,14 @@ use crate::error::Result;
 use crate::wait::retry;
 
 /// Maximum time until a cluster serves.
-const SERVE_LIMIT: Duration = Duration::from_secs(60);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A new member that has not caught up within this time has failed. It may have to copy 100 GB.
-const LEVEL_LIMIT: Duration = Duration::from_secs(3600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Clients that share a connection.
 const CLIENTS_PER_CONNECTION: u64 = 16;
 
-/// The endpoint of each connection for this many clients. They are spread evenly over the members,
-/// beginning with `first`.
+/// Returns the endpoint of each connection that `clients` clients need. The connections are spread
+/// evenly over the members, starting with the member `first`.
 pub fn spread(server: &Server, first: usize, clients: u64) -> impl Iterator<Item = &EtcdEndpoint> {
     let endpoints = &server.endpoints;
     let count = clients.div_ceil(CLIENTS_PER_CONNECTION).next_multiple_of(endpoints.len() as u64);
@@ -54,7 +54,7 @@ pub async fn ready(server: &Server) -> Result {
     for endpoint in &server.endpoints {
         let mut client = KvClient::new(server.channel(endpoint));
         let served =
-            retry(SERVE_LIMIT, async || Ok(client.put(put_request("ready".into())).await?)).await;
+            retry(SERVE_TIMEOUT, async || Ok(client.put(put_request("ready".into())).await?)).await;
         served.map_err(|status| format!("{} does not serve: {status}", server.name))?;
     }
     Ok(())
@@ -66,7 +66,7 @@ pub enum LoadMode {
     /// One key in each request.
     Puts,
     /// A hundred keys in each transaction.
-    Hundreds,
+    BatchesOf100,
 }
 
 impl LoadMode {
@@ -74,7 +74,7 @@ impl LoadMode {
     pub fn keys(self) -> u64 {
         match self {
             Self::Puts => 1,
-            Self::Hundreds => 100,
+            Self::BatchesOf100 => 100,
         }
     }
 }
@@ -83,11 +83,12 @@ impl LoadMode {
 ///
 /// # Errors
 /// The first request that failed.
-pub async fn fill(server: &Server, keys: u64, clients: u64, by: LoadMode) -> Result<Duration> {
-    fill_with(server, 0..keys, clients, by, |number| put_request(key(number))).await
+pub async fn fill(server: &Server, keys: u64, clients: u64, mode: LoadMode) -> Result<Duration> {
+    fill_with(server, 0..keys, clients, mode, |number| put_request(key(number))).await
 }
 
-/// Sends the put of each of these numbers, with this many clients. Returns how long that took.
+/// Sends `put(number)` for each of `numbers`, using `clients` concurrent clients. Returns how long
+/// that took.
 ///
 /// # Errors
 /// The first request that failed.
@@ -95,15 +96,16 @@ pub async fn fill_with(
     server: &Server,
     numbers: Range<u64>,
     clients: u64,
-    by: LoadMode,
+    mode: LoadMode,
     put: impl Fn(u64) -> PutRequest,
 ) -> Result<Duration> {
-    let (began, end, step) = (Instant::now(), numbers.end, by.keys());
+    let (began, end, step) = (Instant::now(), numbers.end, mode.keys());
     let channels = connections(server, 0, clients);
+
     let send = |(first, channel): (u64, &Channel)| {
         let (mut client, put) = (KvClient::new(channel.clone()), &put);
         async move {
-            if by == LoadMode::Puts {
+            if mode == LoadMode::Puts {
                 return client.put(put(first)).await.map(drop);
             }
             let op = |number| RequestOp { request: Some(Op::RequestPut(put(number))) };
@@ -111,35 +113,37 @@ pub async fn fill_with(
             client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
         }
     };
+
     let requests = numbers.step_by(step as usize).zip(channels.iter().cycle()).map(send);
-    // No request begins more than `clients` requests after the oldest open one. Independent clients
-    // would load at the pace of the fastest member, until the slowest is so far behind that its
-    // clients time out.
+    // `buffered` keeps every request within `clients` positions of the oldest unfinished request.
+    // Independent clients would load at the pace of the fastest member, until the slowest member
+    // fell so far behind that its clients timed out.
     let sent = stream::iter(requests).buffered(clients as usize).try_collect::<()>().await;
     sent.map_err(|status| format!("{}, loading: {status}", server.name))?;
     Ok(began.elapsed())
 }
 
-/// Waits until a new member itself has everything that the cluster had a moment before.
+/// Waits until a new member has applied everything that the cluster had committed a moment earlier.
 ///
 /// # Errors
-/// The progress of the member after an hour.
+/// Fails after an hour, with the member's progress.
 pub async fn caught_up(cluster: Channel, new: Channel) -> Result {
     let has_all = async || match (revision(&cluster, false).await?, revision(&new, true).await?) {
-        (aim, has) if has >= aim => Ok(()),
-        (aim, has) => Err(format!("it has revision {has} of {aim}").into()),
+        (target, applied) if applied >= target => Ok(()),
+        (target, applied) => Err(format!("it has revision {applied} of {target}").into()),
     };
-    let waited = retry(LEVEL_LIMIT, has_all).await;
-    Ok(waited
-        .map_err(|why| format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))?)
+    let waited = retry(CATCH_UP_TIMEOUT, has_all).await;
+    Ok(waited.map_err(|why| {
+        format!("the new member has not caught up within {CATCH_UP_TIMEOUT:?}: {why}")
+    })?)
 }
 
 pub(super) async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
     let request =
         RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
-    let found = KvClient::new(channel.clone()).range(request).await?.into_inner();
-    if found.count != 1 {
+    let response = KvClient::new(channel.clone()).range(request).await?.into_inner();
+    if response.count != 1 {
         return Err("the first key does not exist yet".into());
     }
-    Ok(found.header.ok_or("the response has no header")?.revision)
+    Ok(response.header.ok_or("the response has no header")?.revision)
 }

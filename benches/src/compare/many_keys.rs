@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::clusters::Server;
 use super::keys::{LoadMode, caught_up, fill, key, put_request, ready};
-use super::metric::{Metric, Metrics, note};
+use super::metric::{Metric, Metrics, record_metric};
 use crate::error::Result;
 use crate::host::disk_written_bytes;
 
@@ -26,7 +26,7 @@ pub const WRITTEN: Metric = ("disk bytes per put", "bytes");
 pub const RESIDENT: Metric = ("resident memory", "MB");
 /// Time from the restart of a killed follower to its first linearizable read.
 pub const RESTART: Metric = ("restart", "s");
-/// Time from SIGKILL of the leader to the end of the first write that began after it.
+/// The time from killing the leader until a write that was sent afterwards succeeds.
 pub const FAILOVER: Metric = ("SIGKILL of the leader to the next write", "s");
 /// Time from the request to add an empty fourth member until it has caught up.
 pub const CATCH_UP: Metric = ("catch-up of an empty member", "s");
@@ -40,8 +40,8 @@ const RESTARTS: usize = 3;
 /// etcd rejects a new member until the existing ones have been connected for five seconds.
 pub const SETTLED: Duration = Duration::from_secs(8);
 /// Interval between new attempts while a cluster does not respond. Earlier attempts continue.
-const TRY: Duration = Duration::from_millis(10);
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures a cluster whose data is on the disk of `dir`. Loads `keys` keys one by one, kills
 /// followers, kills the leader `kills` times, and adds an empty member. If `keys` is 0, it only
@@ -63,17 +63,19 @@ pub async fn measure(
         for _ in 0..RESTARTS {
             restarts.push(restart(cluster).await?.as_secs_f64());
         }
-        note(cluster, RESTART, restarts, metrics);
+        record_metric(cluster, RESTART, restarts, metrics);
     }
+
     let mut gaps = Vec::new();
     for _ in 0..kills {
         gaps.push(failover(cluster).await?.as_secs_f64());
     }
-    note(cluster, FAILOVER, gaps, metrics);
+    record_metric(cluster, FAILOVER, gaps, metrics);
+
     if keys > 0 {
         tokio::time::sleep(SETTLED).await;
         let took = catch_up(cluster).await?;
-        note(cluster, CATCH_UP, vec![took.as_secs_f64()], metrics);
+        record_metric(cluster, CATCH_UP, vec![took.as_secs_f64()], metrics);
     }
     Ok(())
 }
@@ -81,11 +83,12 @@ pub async fn measure(
 async fn load(cluster: &Server, dir: &Path, keys: u64, metrics: &mut Metrics) -> Result {
     let written = disk_written_bytes(dir);
     let took = fill(cluster, keys, LOADERS, LoadMode::Puts).await?;
-    note(cluster, LOAD, vec![keys as f64 / took.as_secs_f64()], metrics);
+    record_metric(cluster, LOAD, vec![keys as f64 / took.as_secs_f64()], metrics);
     tokio::time::sleep(REST).await;
+
     match (written, disk_written_bytes(dir)) {
         (Ok(before), Ok(after)) => {
-            note(
+            record_metric(
                 cluster,
                 WRITTEN,
                 vec![after.saturating_sub(before) as f64 / keys as f64],
@@ -96,22 +99,25 @@ async fn load(cluster: &Server, dir: &Path, keys: u64, metrics: &mut Metrics) ->
             eprintln!("compare: can't determine the bytes written to disk: {why}")
         }
     }
+
     let resident = cluster.resident().iter().sum::<u64>() as f64 / f64::from(1 << 20);
-    note(cluster, RESIDENT, vec![resident], metrics);
+    record_metric(cluster, RESIDENT, vec![resident], metrics);
     Ok(())
 }
 
 /// Kills the leader, and restarts it once the others have accepted a write.
 pub(crate) async fn failover(cluster: &mut Server) -> Result<Duration> {
-    let leads = cluster.leader().await?;
-    let others = channels(cluster, |index| index != leads);
+    let leader = cluster.leader().await?;
+    let others = channels(cluster, |index| index != leader);
     for channel in &others {
         put(channel.clone()).await.map_err(|status| format!("before a kill: {status}"))?;
     }
+
     let began = Instant::now();
-    cluster.kill(leads)?;
-    let took = answered(began, &others, put).await?;
-    cluster.start_again(leads)?;
+    cluster.kill(leader)?;
+    let took = time_to_response(began, &others, put).await?;
+
+    cluster.begin_restart(leader)?;
     ready(cluster).await?;
     Ok(took)
 }
@@ -132,19 +138,20 @@ pub async fn catch_up(cluster: &mut Server) -> Result<Duration> {
 /// # Errors
 /// It does not serve in time.
 pub async fn restart(cluster: &mut Server) -> Result<Duration> {
-    let leads = cluster.leader().await?;
-    let follower = (leads + 1) % cluster.endpoints.len();
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % cluster.endpoints.len();
     cluster.kill(follower)?;
+
     let began = Instant::now();
-    cluster.start_again(follower)?;
-    let took = answered(began, &channels(cluster, |index| index == follower), get).await?;
+    cluster.begin_restart(follower)?;
+    let took = time_to_response(began, &channels(cluster, |index| index == follower), get).await?;
     ready(cluster).await?;
     Ok(took)
 }
 
 fn channels(server: &Server, which: impl Fn(usize) -> bool) -> Vec<Channel> {
-    let places = server.endpoints.iter().enumerate().filter(|(index, _)| which(*index));
-    places.map(|(_, place)| server.channel(place)).collect()
+    let endpoints = server.endpoints.iter().enumerate().filter(|(index, _)| which(*index));
+    endpoints.map(|(_, endpoint)| server.channel(endpoint)).collect()
 }
 
 async fn put(channel: Channel) -> Result<(), Status> {
@@ -157,25 +164,26 @@ async fn get(channel: Channel) -> Result<(), Status> {
 }
 
 /// Sends requests to `members` in turn; returns the time from `began` to the first response.
-async fn answered(
+async fn time_to_response(
     began: Instant,
     members: &[Channel],
     ask: impl AsyncFn(Channel) -> Result<(), Status>,
 ) -> Result<Duration> {
     let mut tries = FuturesUnordered::new();
-    let mut again = tokio::time::interval(TRY);
+    let mut again = tokio::time::interval(ATTEMPT_INTERVAL);
     let (mut turn, mut why) = (0, String::new());
-    while began.elapsed() < ANSWER_LIMIT {
+
+    while began.elapsed() < RESPONSE_TIMEOUT {
         tokio::select! {
             _ = again.tick() => {
                 tries.push(ask(members[turn % members.len()].clone()));
                 turn += 1;
             }
-            Some(answer) = tries.next() => match answer {
+            Some(response) = tries.next() => match response {
                 Ok(()) => return Ok(began.elapsed()),
                 Err(status) => why = status.to_string(),
             },
         }
     }
-    Err(format!("no response within {} s: {why}", ANSWER_LIMIT.as_secs()).into())
+    Err(format!("no response within {} s: {why}", RESPONSE_TIMEOUT.as_secs()).into())
 }

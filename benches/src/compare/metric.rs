@@ -1,4 +1,4 @@
-//! Numbers that are measured on a whole cluster, and not for a workload.
+//! Measurements of a whole cluster, as opposed to a single workload.
 
 use super::clusters::Server;
 
@@ -9,7 +9,12 @@ pub type Metric = (&'static str, &'static str);
 pub type Metrics = Vec<(Metric, Vec<f64>)>;
 
 /// Prints the values of a metric and adds them to `metrics`.
-pub(super) fn note(server: &Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
+pub(super) fn record_metric(
+    server: &Server,
+    metric: Metric,
+    values: Vec<f64>,
+    metrics: &mut Metrics,
+) {
     eprintln!("compare: {}: {}: {values:.3?} {}", server.name, metric.0, metric.1);
     match metrics.iter_mut().find(|(known, _)| *known == metric) {
         Some((_, earlier)) => earlier.extend(values),

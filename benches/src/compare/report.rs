@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::results::{ComparedWorkload, Comparison, Report};
 use super::table::Table;
 use super::targets::{Target, targets};
-use super::window::CellResult;
+use super::window::WorkloadResult;
 use super::workload::Workload;
 use crate::stats::Spread;
 
@@ -18,10 +18,10 @@ fn median(values: &[f64], places: usize) -> String {
     Spread::of(values).map_or_else(|| "-".to_owned(), |value| format!("{:.places$}", value.median))
 }
 
-/// The decimal places with which the largest of these values has three digits.
+/// Returns the number of decimal places that gives the largest value three significant digits.
 fn places(values: &[f64]) -> usize {
-    let most = values.iter().copied().fold(0.0, f64::max);
-    if most < 10.0 { 2 } else { usize::from(most < 100.0) }
+    let max = values.iter().copied().fold(0.0, f64::max);
+    if max < 10.0 { 2 } else { usize::from(max < 100.0) }
 }
 
 impl Report {
@@ -47,7 +47,7 @@ impl Report {
         for target in self.targets() {
             let [one, two] =
                 target.compared.of.each_ref().map(|values| median(values, places(values)));
-            let reached = if target.is_reached() { "yes" } else { "no" };
+            let verdict = if target.is_reached() { "yes" } else { "no" };
             let ratio = shown(target.compared.ratio(), 2);
             let cells = [
                 target.compared.what.clone(),
@@ -55,7 +55,7 @@ impl Report {
                 two,
                 ratio,
                 target.target.to_string(),
-                reached.into(),
+                verdict.into(),
             ];
             table.rows.push(cells.to_vec());
         }
@@ -79,15 +79,18 @@ impl Report {
             "memory increase in MB",
         ];
         let mut table = Table::new(&heads);
+
         for row in &self.rows {
-            let (rate, cost) = (row.pair(CellResult::rate), row.pair(CellResult::cost));
-            let (p50, p99) = (row.pair(CellResult::median), row.pair(CellResult::slow));
-            let switches = row.pair(CellResult::switches_each);
+            let (rate, cost) =
+                (row.pair(WorkloadResult::rate), row.pair(WorkloadResult::cpu_micros_each));
+            let (p50, p99) = (row.pair(WorkloadResult::median), row.pair(WorkloadResult::p99));
+            let switches = row.pair(WorkloadResult::switches_each);
             let grown = row.pair(|seen| seen.grown as f64 / f64::from(1 << 20));
             let latency = |server: usize| match row.workload {
                 Workload::Watch => "-".to_owned(),
                 _ => format!("{}, {}", median(&p50.of[server], 1), median(&p99.of[server], 1)),
             };
+
             table.rows.push(vec![
                 row.workload.name().to_owned(),
                 row.clients.to_string(),
@@ -108,8 +111,9 @@ impl Report {
 
     /// All numbers of the measurements with many keys, and puts through the in-process client.
     fn pairs(&self) -> Vec<Comparison> {
-        let known = self.metrics.iter().max_by_key(|metrics| metrics.len()).into_iter().flatten();
-        known
+        let metric_names =
+            self.metrics.iter().max_by_key(|metrics| metrics.len()).into_iter().flatten();
+        metric_names
             .filter_map(|(metric, _)| self.metric(*metric))
             .chain(self.in_process_client())
             .collect()
@@ -135,10 +139,12 @@ impl Report {
         };
         alone("fdatasync of this disk", self.baseline.syncs);
         alone("round trip over loopback and TLS", self.baseline.round_trips);
+
         for (workload, clients, seen) in &self.baseline.noop {
             let what =
                 format!("a gRPC server that does nothing: {}, {clients} clients", workload.name());
-            let (rate, cost) = (format!("{:.0}", seen.rate()), format!("{:.1}", seen.cost()));
+            let (rate, cost) =
+                (format!("{:.0}", seen.rate()), format!("{:.1}", seen.cpu_micros_each()));
             table.rows.push(vec![what, rate, cost, format!("{:.3}", seen.median())]);
         }
         table
@@ -156,20 +162,21 @@ impl Report {
 
     /// Every number of every round as JSON.
     pub fn json(&self) -> Value {
-        let side = |seen: &CellResult| {
+        let side = |seen: &WorkloadResult| {
             json!({
                 "done": seen.done,
                 "per_second": seen.rate(),
-                "server_cpu_micros": seen.cost(),
+                "server_cpu_micros": seen.cpu_micros_each(),
                 "server_context_switches": seen.switches_each(),
                 "p50_ms": seen.median(),
-                "p99_ms": seen.slow(),
+                "p99_ms": seen.p99(),
                 "memory_increase_bytes": seen.grown,
                 "error": seen.error,
             })
         };
+
         let [one, two] = self.names;
-        let sides = |seen: &Vec<CellResult>| seen.iter().map(side).collect::<Vec<_>>();
+        let sides = |seen: &Vec<WorkloadResult>| seen.iter().map(side).collect::<Vec<_>>();
         let cell = |row: &ComparedWorkload| {
             let (first, second) = (sides(&row.seen[0]), sides(&row.seen[1]));
             json!({ "workload": row.workload.name(), "clients": row.clients, one: first, two: second })
@@ -184,7 +191,11 @@ impl Report {
                 "met": target.is_reached(),
             })
         };
-        let noop = |(workload, clients, seen): &(Workload, u64, CellResult)| json!({ "workload": workload.name(), "clients": clients, "seen": side(seen) });
+        let noop = |(workload, clients, seen): &(Workload, u64, WorkloadResult)| {
+            let result = side(seen);
+            json!({ "workload": workload.name(), "clients": clients, "seen": result })
+        };
+
         json!({
             "about": self.about,
             "targets": self.targets().iter().map(target).collect::<Vec<_>>(),
@@ -208,8 +219,8 @@ pub(super) mod tests {
     use crate::compare::baseline::Baseline;
     use crate::compare::many_keys::RESTART;
 
-    fn seen(done: u64, error: Option<&str>) -> CellResult {
-        CellResult {
+    fn seen(done: u64, error: Option<&str>) -> WorkloadResult {
+        WorkloadResult {
             done: done as f64,
             error: error.map(str::to_owned),
             latencies: vec![1000],
@@ -222,7 +233,7 @@ pub(super) mod tests {
 
     /// Two rounds of one workload; in the second one a server failed.
     pub(crate) fn some() -> Report {
-        let seen = [
+        let results = [
             vec![seen(100, None), seen(200, None)],
             vec![seen(500, None), seen(9, Some("<late>"))],
         ];
@@ -231,7 +242,7 @@ pub(super) mod tests {
             names: ["etcd", "raft-kv"],
             has_targets: true,
             baseline: Baseline { syncs: 1000.0, ..Baseline::default() },
-            rows: vec![ComparedWorkload { workload: Workload::Put, clients: 256, seen }],
+            rows: vec![ComparedWorkload { workload: Workload::Put, clients: 256, seen: results }],
             in_process: vec![2000.0],
             metrics: [vec![(RESTART, vec![2.0, 4.0])], vec![(RESTART, vec![0.2, 0.2])]],
             failed: Vec::new(),

@@ -1,10 +1,10 @@
-//! The results of a run. A round in which a server failed is excluded from them, and listed.
+//! The results of a run. If a server fails in a round, that round is excluded and listed as failed.
 
 use serde_json::Value;
 
 use super::baseline::Baseline;
 use super::metric::{Metric, Metrics};
-use super::window::CellResult;
+use super::window::WorkloadResult;
 use super::workload::Workload;
 use crate::stats::Spread;
 
@@ -19,10 +19,10 @@ pub struct ComparedWorkload {
     /// Number of concurrent clients.
     pub clients: u64,
     /// The results of each round: etcd's, then the second server's.
-    pub seen: [Vec<CellResult>; 2],
+    pub seen: [Vec<WorkloadResult>; 2],
 }
 
-/// All values of one number for both servers.
+/// All values of one measurement, for both servers.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     /// Its name.
@@ -45,14 +45,14 @@ impl ComparedWorkload {
         format!("{}, {} {clients}", self.workload.name(), self.clients)
     }
 
-    /// One number from every round in which neither server failed.
-    pub fn pair(&self, of: fn(&CellResult) -> f64) -> Comparison {
+    /// Collects one statistic from every round in which neither server failed.
+    pub fn pair(&self, statistic: fn(&WorkloadResult) -> f64) -> Comparison {
         let erred = |round: usize| {
             self.seen.iter().any(|seen| seen.get(round).is_some_and(|it| it.error.is_some()))
         };
-        let good = |seen: &Vec<CellResult>| {
+        let good = |seen: &Vec<WorkloadResult>| {
             let rounds = seen.iter().enumerate().filter(|(round, _)| !erred(*round));
-            rounds.map(|(_, seen)| of(seen)).collect()
+            rounds.map(|(_, seen)| statistic(seen)).collect()
         };
         Comparison { what: self.name(), of: self.seen.each_ref().map(good) }
     }
@@ -97,11 +97,11 @@ impl Report {
         excluded
     }
 
-    /// One number of the measurements with many keys, if any server has it.
+    /// Returns the values of a cluster metric, if it was measured for either server.
     pub fn metric(&self, (name, unit): Metric) -> Option<Comparison> {
         let of = |metrics: &Metrics| {
-            let found = metrics.iter().find(|(metric, _)| *metric == (name, unit));
-            found.map(|(_, values)| values.clone()).unwrap_or_default()
+            let entry = metrics.iter().find(|(metric, _)| *metric == (name, unit));
+            entry.map(|(_, values)| values.clone()).unwrap_or_default()
         };
         let of = self.metrics.each_ref().map(of);
         let some = of.iter().any(|values| !values.is_empty());
@@ -112,7 +112,7 @@ impl Report {
     pub fn in_process_client(&self) -> Option<Comparison> {
         let row =
             self.rows.iter().find(|row| row.workload == Workload::Put && row.clients == CALLERS);
-        let etcd = row.map(|row| row.pair(CellResult::rate).of[0].clone()).unwrap_or_default();
+        let etcd = row.map(|row| row.pair(WorkloadResult::rate).of[0].clone()).unwrap_or_default();
         let what = format!("puts/s of the in-process client, {CALLERS} concurrent");
         (!self.in_process.is_empty())
             .then(|| Comparison { what, of: [etcd, self.in_process.clone()] })

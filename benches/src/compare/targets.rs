@@ -6,7 +6,7 @@ use super::idle::{IDLE_CPU, IDLE_WRITES};
 use super::many_keys::{CATCH_UP, FAILOVER, RESIDENT, RESTART, WRITTEN};
 use super::metric::Metric;
 use super::results::{Comparison, Report};
-use super::window::CellResult;
+use super::window::WorkloadResult;
 use super::workload::{KEYS, RANGE_CLIENTS, WATCHERS, Workload};
 use crate::stats::Spread;
 
@@ -25,8 +25,8 @@ impl Bound {
     /// Whether `number` is within the limit.
     pub fn holds(self, number: f64) -> bool {
         match self {
-            AtLeast(least) => number >= least,
-            AtMost(most) => number <= most,
+            AtLeast(min) => number >= min,
+            AtMost(max) => number <= max,
         }
     }
 
@@ -69,11 +69,11 @@ impl Target {
 }
 
 /// A number that is compared: its name with its unit, and how to get it from a result.
-type Statistic = (&'static str, fn(&CellResult) -> f64);
-const RATE: Statistic = ("per second", CellResult::rate);
-const COST: Statistic = ("CPU time of the members, µs", CellResult::cost);
-const MEDIAN: Statistic = ("median latency, ms", CellResult::median);
-const SWITCHES: Statistic = ("context switches of the members", CellResult::switches_each);
+type Statistic = (&'static str, fn(&WorkloadResult) -> f64);
+const RATE: Statistic = ("per second", WorkloadResult::rate);
+const COST: Statistic = ("CPU time of the members, µs", WorkloadResult::cpu_micros_each);
+const MEDIAN: Statistic = ("median latency, ms", WorkloadResult::median);
+const SWITCHES: Statistic = ("context switches of the members", WorkloadResult::switches_each);
 
 /// Targets for workloads with their numbers of clients, as ratios of raft-kv to etcd.
 const CELLS: &[(Workload, u64, Statistic, Bound)] = &[
@@ -127,6 +127,7 @@ pub fn targets(report: &Report) -> Vec<Target> {
     let row = |workload, clients| {
         report.rows.iter().find(|row| row.workload == workload && row.clients == clients)
     };
+
     let mut targets = Vec::new();
     for (workload, clients, (unit, of), target) in CELLS {
         if let Some(row) = row(*workload, *clients) {
@@ -134,22 +135,26 @@ pub fn targets(report: &Report) -> Vec<Target> {
             targets.push(ratio(Comparison { what, ..row.pair(*of) }, *target));
         }
     }
+
     if let Some(row) = row(Workload::Put, 1) {
         for ((unit, of), target) in LONE_PUT {
             let [_, ours] = row.pair(*of).of;
             targets.push(alone(format!("{}: {unit}", row.name()), *target, ours));
         }
     }
-    if let Some(most) = answers_in_memory(report) {
+
+    if let Some(most) = memory_for_responses(report) {
         let limit = AtMost(512.0);
         let what = "range of 10,000: maximum memory increase of a member, MB".to_owned();
         targets.push(alone(what, limit, vec![most]));
     }
+
     if let Some(row) = row(Workload::Watch, WATCHERS) {
         let wrong = row.seen[1].iter().filter(|seen| seen.error.is_some()).count();
         let what = "watch: rounds with a lost, duplicate or reordered event".to_owned();
         targets.push(alone(what, AtMost(0.0), vec![wrong as f64]));
     }
+
     targets.extend(report.in_process_client().map(|of| ratio(of, IN_PROCESS_CLIENT)));
     for (metric, target) in METRICS {
         targets.extend(report.metric(*metric).map(|of| ratio(of, *target)));
@@ -162,7 +167,7 @@ pub fn targets(report: &Report) -> Vec<Target> {
 
 /// The largest memory increase of a member by large ranges, in megabytes. A member must not
 /// allocate more for responses than its own limit for them.
-fn answers_in_memory(report: &Report) -> Option<f64> {
+fn memory_for_responses(report: &Report) -> Option<f64> {
     let ranges = report.rows.iter().filter(|row| row.workload == Workload::Range(KEYS));
     let grown =
         ranges.flat_map(|row| &row.seen[1]).map(|seen| seen.grown as f64 / f64::from(1 << 20));

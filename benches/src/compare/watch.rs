@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use super::clusters::Server;
 use super::keys::connections;
-use super::window::{CellResult, LAST_ANSWERS, Window};
+use super::window::{DRAIN_TIMEOUT, Window, WorkloadResult};
 use crate::data;
 
 /// Clients that write during the measurement.
@@ -34,7 +34,7 @@ struct WatchProgress {
     listening: AtomicU64,
     written: AtomicU64,
     events: AtomicU64,
-    wrong: OnceLock<String>,
+    error: OnceLock<String>,
 }
 
 /// Checks the events of one watcher.
@@ -49,18 +49,21 @@ impl EventOrder {
     /// Checks the next event: its revision, and the value that a writer put.
     fn take(&mut self, revision: i64, value: &[u8]) -> Result<(), String> {
         let number = |at: usize| value.get(at..at + 8)?.try_into().map(u64::from_be_bytes).ok();
-        let said = number(0).zip(number(8));
-        let (writer, number) = said.ok_or_else(|| "an event without a put".to_owned())?;
+        let put = number(0).zip(number(8));
+        let (writer, number) = put.ok_or_else(|| "an event without a put".to_owned())?;
+
         let next = self
             .next
             .get_mut(writer as usize)
             .ok_or_else(|| format!("there is no writer {writer}"))?;
+
         if number != *next {
             return Err(format!("received put {number} of writer {writer}, expected {next}"));
         }
         if revision <= self.revision {
             return Err(format!("revision {revision} arrived after {}", self.revision));
         }
+
         *next += 1;
         self.revision = revision;
         Ok(())
@@ -76,67 +79,79 @@ fn value(writer: usize, number: u64) -> bytes::Bytes {
 }
 
 /// Measures `watchers` watchers, each with its own stream, by the number of delivered events.
-pub async fn fan_out(server: &Server, first: usize, watchers: u64, during: Duration) -> CellResult {
+pub async fn fan_out(
+    server: &Server,
+    first: usize,
+    watchers: u64,
+    during: Duration,
+) -> WorkloadResult {
     let channels = connections(server, first, watchers);
     let of = |number: u64| channels[number as usize % channels.len()].clone();
     let shared = Arc::new(WatchProgress::default());
+
     let mut listening = JoinSet::new();
     for number in 0..watchers {
         let (channel, shared) = (of(number), shared.clone());
         listening.spawn(async move {
-            let ended = listen(channel, &shared).await;
-            shared.wrong.get_or_init(|| ended.err().unwrap_or_else(|| "a watch ended".to_owned()));
+            let result = listen(channel, &shared).await;
+            shared.error.get_or_init(|| result.err().unwrap_or_else(|| "a watch ended".to_owned()));
         });
     }
+
     let all_listen = || shared.listening.load(Ordering::Relaxed) == watchers;
     if let Err(error) = until(&shared, all_listen, "not all watchers were created").await {
-        return CellResult { error: Some(error), ..CellResult::default() };
+        return WorkloadResult { error: Some(error), ..WorkloadResult::default() };
     }
+
     let window = Window::new(during);
     let mut writing = JoinSet::new();
     for writer in 0..WRITERS {
         writing.spawn(write(of(writer as u64), writer, watchers, window, shared.clone()));
     }
-    let mut seen = window.meter(server, || shared.events.load(Ordering::Relaxed)).await;
-    seen.error =
+
+    let mut result = window.meter(server, || shared.events.load(Ordering::Relaxed)).await;
+    result.error =
         writing.join_all().await.into_iter().find_map(Result::err).map(|status| status.to_string());
-    if seen.error.is_none() {
+
+    if result.error.is_none() {
         let due = shared.written.load(Ordering::Relaxed) * watchers;
         let all_came = || shared.events.load(Ordering::Relaxed) == due;
-        seen.error = until(&shared, all_came, "events are lost").await.err();
+        result.error = until(&shared, all_came, "events are lost").await.err();
     }
-    seen
+    result
 }
 
-/// Waits until `so` returns true. Fails if a watcher or writer reports an error, or after a time
-/// limit.
+/// Waits until `is_done` returns true. Fails if a watcher reports an error, or with the message
+/// `otherwise` after a time limit.
 async fn until(
     shared: &WatchProgress,
-    so: impl Fn() -> bool,
+    is_done: impl Fn() -> bool,
     otherwise: &str,
 ) -> Result<(), String> {
-    let limit = Instant::now() + LAST_ANSWERS;
-    while !so() {
-        if let Some(wrong) = shared.wrong.get() {
-            return Err(wrong.clone());
+    let limit = Instant::now() + DRAIN_TIMEOUT;
+    while !is_done() {
+        if let Some(error) = shared.error.get() {
+            return Err(error.clone());
         }
         if Instant::now() > limit {
-            return Err(format!("{otherwise} after {LAST_ANSWERS:?}"));
+            return Err(format!("{otherwise} after {DRAIN_TIMEOUT:?}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    shared.wrong.get().map_or(Ok(()), |wrong| Err(wrong.clone()))
+    shared.error.get().map_or(Ok(()), |error| Err(error.clone()))
 }
 
 async fn listen(channel: Channel, shared: &WatchProgress) -> Result<(), String> {
     let ended_by = |status: Status| format!("a watch ended: {status}");
     let create =
         WatchCreateRequest { key: "watch".into(), range_end: "watci".into(), ..Default::default() };
-    let (ask, asked) = mpsc::channel(1);
-    let _ =
-        ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
-    let stream = WatchClient::new(channel).watch(ReceiverStream::new(asked)).await;
+    let (requests, receiver) = mpsc::channel(1);
+    let _ = requests
+        .send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+        .await;
+    let stream = WatchClient::new(channel).watch(ReceiverStream::new(receiver)).await;
     let mut stream = stream.map_err(ended_by)?.into_inner();
+
     let mut order = EventOrder::default();
     while let Some(response) = stream.message().await.map_err(ended_by)? {
         if response.canceled {
@@ -145,11 +160,12 @@ async fn listen(channel: Channel, shared: &WatchProgress) -> Result<(), String> 
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
             order.take(kv.mod_revision, &kv.value)?;
         }
+
         shared.listening.fetch_add(u64::from(response.created), Ordering::Relaxed);
         shared.events.fetch_add(response.events.len() as u64, Ordering::Relaxed);
     }
     // The stream ends when its request stream is dropped.
-    drop(ask);
+    drop(requests);
     Ok(())
 }
 
@@ -162,12 +178,13 @@ async fn write(
 ) -> Result<(), Status> {
     let mut client = KvClient::new(channel);
     let mut number = 0;
-    while !window.is_over() && shared.wrong.get().is_none() {
+    while !window.is_over() && shared.error.get().is_none() {
         let arrived = shared.events.load(Ordering::Relaxed) / watchers.max(1);
         if shared.written.load(Ordering::Relaxed) > arrived + AHEAD {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
+
         let key = format!("watch{writer:02}").into();
         client
             .put(PutRequest { key, value: value(writer, number), ..PutRequest::default() })

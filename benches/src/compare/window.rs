@@ -12,11 +12,11 @@ use crate::stats::quantile;
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Maximum time to wait for pending requests at the end of a measurement, so that they do not
 /// affect the next one. A server that takes longer has failed.
-pub const LAST_ANSWERS: Duration = Duration::from_secs(60);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of one measurement.
 #[derive(Clone, Debug, Default)]
-pub struct CellResult {
+pub struct WorkloadResult {
     /// Number of completed requests or delivered events. A request that was only partly within the
     /// measured time counts as that fraction.
     pub done: f64,
@@ -34,14 +34,14 @@ pub struct CellResult {
     pub grown: u64,
 }
 
-impl CellResult {
+impl WorkloadResult {
     /// Requests or events per second.
     pub fn rate(&self) -> f64 {
         self.done / self.took.as_secs_f64().max(1e-9)
     }
 
     /// CPU time of the members for each request or event, in microseconds.
-    pub fn cost(&self) -> f64 {
+    pub fn cpu_micros_each(&self) -> f64 {
         self.processor.as_secs_f64() * 1e6 / self.done.max(1.0)
     }
 
@@ -56,7 +56,7 @@ impl CellResult {
     }
 
     /// The 99th percentile of the latency in milliseconds.
-    pub fn slow(&self) -> f64 {
+    pub fn p99(&self) -> f64 {
         quantile(&self.latencies, 0.99)
     }
 }
@@ -80,9 +80,9 @@ impl Window {
         Instant::now() >= self.until
     }
 
-    /// The fraction of a request that was within the window. Without it, requests that take long
-    /// and complete together would count fully or not at all, depending on where a short window
-    /// ends.
+    /// Returns the fraction of a request's duration that lies within the window. Slow requests tend
+    /// to complete together, so counting whole requests would make the result depend on exactly
+    /// where a short window ends.
     pub fn part(&self, began: Instant, ended: Instant) -> f64 {
         let within = ended.min(self.until).saturating_duration_since(began.max(self.from));
         within.as_secs_f64() / (ended - began).as_secs_f64().max(1e-9)
@@ -90,21 +90,24 @@ impl Window {
 
     /// The deadline for requests that are still pending.
     pub fn last(&self) -> Instant {
-        self.until + LAST_ANSWERS
+        self.until + DRAIN_TIMEOUT
     }
 
     /// Waits for the end of the window. Returns the resources that the members used, and the
     /// increase of `count`.
-    pub async fn meter(&self, server: &Server, count: impl Fn() -> u64) -> CellResult {
+    pub async fn meter(&self, server: &Server, count: impl Fn() -> u64) -> WorkloadResult {
         sleep_until(self.from).await;
+
         let pids = server.pids();
         pids.iter().for_each(|pid| host::forget_peak(*pid));
         let (resident, switches) = (server.resident(), server.context_switches());
-        let (processor, done) = (server.processor_time(), count());
+        let (processor, done) = (server.cpu_time(), count());
+
         let began = Instant::now();
         sleep_until(self.until).await;
+
         let (took, done) = (began.elapsed(), (count() - done) as f64);
-        let processor = server.processor_time().saturating_sub(processor);
+        let processor = server.cpu_time().saturating_sub(processor);
         let switches = server.context_switches().saturating_sub(switches);
         let peaks = pids.iter().map(|pid| host::peak_bytes(*pid).unwrap_or(0));
         let grown = peaks
@@ -112,7 +115,7 @@ impl Window {
             .map(|(peak, before)| peak.saturating_sub(before))
             .max()
             .unwrap_or(0);
-        CellResult { done, took, processor, switches, grown, ..CellResult::default() }
+        WorkloadResult { done, took, processor, switches, grown, ..WorkloadResult::default() }
     }
 }
 
@@ -122,17 +125,21 @@ mod tests {
 
     #[test]
     fn rates_and_costs() {
-        let seen = CellResult {
+        let result = WorkloadResult {
             done: 10.0,
             took: Duration::from_secs(2),
             processor: Duration::from_millis(1),
             switches: 25,
             latencies: vec![1000, 3000],
-            ..CellResult::default()
+            ..WorkloadResult::default()
         };
-        assert_eq!((seen.rate(), seen.cost(), seen.median(), seen.slow()), (5.0, 100.0, 1.0, 3.0));
-        assert_eq!(seen.switches_each(), 2.5);
-        assert_eq!((CellResult::default().rate(), CellResult::default().median()), (0.0, 0.0));
+        assert_eq!(result.rate(), 5.0);
+        assert_eq!(result.cpu_micros_each(), 100.0);
+        assert_eq!(result.median(), 1.0);
+        assert_eq!(result.p99(), 3.0);
+        assert_eq!(result.switches_each(), 2.5);
+        assert_eq!(WorkloadResult::default().rate(), 0.0);
+        assert_eq!(WorkloadResult::default().median(), 0.0);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The load: clients that send their next request as soon as the last one is complete, over gRPC
-//! and TLS, spread over the members. The same program is used for every server.
+//! The closed-loop load generator, which is the same for every server. Its clients are spread over
+//! the members, use gRPC and TLS, and send each request as soon as the previous one completes.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use super::clusters::Server;
 use super::connection::Connection;
 use super::keys::{connections, key, put_request, spread};
 use super::watch;
-use super::window::{CellResult, LAST_ANSWERS, Window};
+use super::window::{DRAIN_TIMEOUT, Window, WorkloadResult};
 use crate::data;
 use crate::stats::micros;
 
@@ -40,10 +40,10 @@ pub const WATCHERS: u64 = 1000;
 /// TTL of leases in seconds.
 const LEASE_SECONDS: i64 = 600;
 
-/// The keys that a server has.
+/// The keys and values that a server holds during a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct DataSet {
-    /// Their number.
+    /// The number of keys.
     pub keys: u64,
     /// The size of each value.
     pub value_bytes: usize,
@@ -52,7 +52,7 @@ pub struct DataSet {
 }
 
 impl DataSet {
-    /// One that fits into every cache.
+    /// A data set that fits in every cache.
     pub const SMALL: Self =
         Self { keys: KEYS, value_bytes: data::VALUE_BYTES, value: data::value_of };
 
@@ -109,7 +109,8 @@ impl Workload {
         WORKLOADS.iter().find(|(workload, ..)| *workload == self).map_or("?", |(_, _, name)| name)
     }
 
-    /// The numbers of clients it is measured with, given the requested ones.
+    /// Returns the numbers of clients to measure this workload with, given the numbers that the
+    /// user asked for.
     pub fn clients(self, asked: &[u64]) -> Vec<u64> {
         match self {
             Self::Watch => vec![WATCHERS],
@@ -122,25 +123,27 @@ impl Workload {
 
 /// Measures a workload with `clients` concurrent clients, beginning with connections to the member
 /// `first`.
-pub async fn cell(
+pub async fn measure_workload(
     server: &Server,
     data: DataSet,
     first: usize,
     workload: Workload,
     clients: u64,
     during: Duration,
-) -> CellResult {
+) -> WorkloadResult {
     if workload == Workload::Watch {
         return watch::fan_out(server, first, clients, during).await;
     }
+
     let channels = connections(server, first, clients);
     let open = |endpoint| Connection::open(endpoint, server.tls.clone());
     let opened = match try_join_all(spread(server, first, clients).map(open)).await {
         Ok(opened) => opened,
         Err(status) => {
-            return CellResult { error: Some(status.to_string()), ..CellResult::default() };
+            return WorkloadResult { error: Some(status.to_string()), ..WorkloadResult::default() };
         }
     };
+
     let window = Window::new(during);
     let mut tasks = JoinSet::new();
     for (number, (connection, channel)) in
@@ -150,6 +153,7 @@ pub async fn cell(
             LoadClient { data, connection, channel, number, revision: 0, keep_alive_stream: None };
         tasks.spawn(client.run(workload, window));
     }
+
     let mut all = window.meter(server, || 0).await;
     for seen in tasks.join_all().await {
         all.done += seen.done;
@@ -169,7 +173,7 @@ struct RangeKeys {
 struct LoadClient {
     data: DataSet,
     connection: Connection,
-    /// To the same member, for streams.
+    /// A channel to the same member, for streaming calls.
     channel: Channel,
     number: u64,
     /// The last known revision of its own key.
@@ -180,35 +184,36 @@ struct LoadClient {
 /// A lease and the stream that keeps it alive.
 struct KeepAliveStream {
     lease: i64,
-    ask: mpsc::Sender<LeaseKeepAliveRequest>,
-    answers: Streaming<LeaseKeepAliveResponse>,
+    requests: mpsc::Sender<LeaseKeepAliveRequest>,
+    responses: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl LoadClient {
     /// Sends requests until the window ends or one fails; returns the result with the error.
-    async fn run(mut self, workload: Workload, window: Window) -> CellResult {
-        let mut seen = CellResult::default();
+    async fn run(mut self, workload: Workload, window: Window) -> WorkloadResult {
+        let mut result = WorkloadResult::default();
         let working = async {
             while !window.is_over() {
                 let began = Instant::now();
-                self.ask(workload).await?;
-                let ended = Instant::now();
-                let part = window.part(began, ended);
+                self.send_request(workload).await?;
+                let end_time = Instant::now();
+                let part = window.part(began, end_time);
                 if part > 0.0 {
-                    seen.done += part;
-                    seen.latencies.push(micros(ended - began));
+                    result.done += part;
+                    result.latencies.push(micros(end_time - began));
                 }
             }
             Ok::<_, Status>(())
         };
-        seen.error = match timeout_at(window.last(), working).await {
+
+        result.error = match timeout_at(window.last(), working).await {
             Ok(ended) => ended.err().map(|status| status.to_string()),
-            Err(_) => Some(format!("no response within {LAST_ANSWERS:?}")),
+            Err(_) => Some(format!("no response within {DRAIN_TIMEOUT:?}")),
         };
-        seen
+        result
     }
 
-    async fn ask(&mut self, workload: Workload) -> Result<(), Status> {
+    async fn send_request(&mut self, workload: Workload) -> Result<(), Status> {
         let number = rand::random_range(0..self.data.keys);
         match workload {
             Workload::Mixed if rand::random_ratio(1, 10) => self.put(number).await,
@@ -249,18 +254,20 @@ impl LoadClient {
         let range_end = if keys == 1 { Default::default() } else { key(from + keys) };
         let request =
             RangeRequest { key: key(from), range_end, serializable, ..RangeRequest::default() };
-        let found =
+        let key_count =
             self.connection.call::<RangeKeys>("/etcdserverpb.KV/Range", request).await?.kvs.len();
-        if found as u64 == keys {
+        if key_count as u64 == keys {
             Ok(())
         } else {
-            Err(Status::data_loss(format!("{found} of {keys} keys were found")))
+            Err(Status::data_loss(format!("{key_count} of {keys} keys were found")))
         }
     }
 
-    /// The first call fails and returns the current revision.
+    /// Writes the client's key if it is unchanged. On the first call, the comparison fails and the
+    /// client learns the key's current revision.
     async fn compare_and_set(&mut self) -> Result<(), Status> {
         let own = key(self.number);
+
         let compare = Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Mod as i32,
@@ -274,8 +281,9 @@ impl LoadClient {
             success: vec![RequestOp { request: Some(Op::RequestPut(put_request(own))) }],
             failure: vec![RequestOp { request: Some(Op::RequestRange(get)) }],
         };
-        let answer: TxnResponse = self.connection.call("/etcdserverpb.KV/Txn", request).await?;
-        let read = answer.responses.into_iter().next().and_then(|done| done.response);
+
+        let response: TxnResponse = self.connection.call("/etcdserverpb.KV/Txn", request).await?;
+        let read = response.responses.into_iter().next().and_then(|done| done.response);
         self.revision = match read {
             Some(Done::ResponseRange(found)) => {
                 if self.revision != 0 {
@@ -283,7 +291,7 @@ impl LoadClient {
                 }
                 found.kvs.first().map_or(0, |kv| kv.mod_revision)
             }
-            _ => answer.header.map_or(0, |header| header.revision),
+            _ => response.header.map_or(0, |header| header.revision),
         };
         Ok(())
     }
@@ -292,19 +300,22 @@ impl LoadClient {
         if self.keep_alive_stream.is_none() {
             let mut client = LeaseClient::new(self.channel.clone());
             let lease = self.grant_lease().await?;
-            let (ask, asked) = mpsc::channel(1);
+            let (requests, asked) = mpsc::channel(1);
             // Some servers only respond to a stream after its first message.
-            let _ = ask.send(LeaseKeepAliveRequest { id: lease }).await;
-            let mut answers =
+            let _ = requests.send(LeaseKeepAliveRequest { id: lease }).await;
+            let mut responses =
                 client.lease_keep_alive(ReceiverStream::new(asked)).await?.into_inner();
-            answers.message().await?;
-            self.keep_alive_stream = Some(KeepAliveStream { lease, ask, answers });
+            responses.message().await?;
+            self.keep_alive_stream = Some(KeepAliveStream { lease, requests, responses });
         }
+
         let Some(keep_alive_stream) = &mut self.keep_alive_stream else { return Ok(()) };
-        let _ =
-            keep_alive_stream.ask.send(LeaseKeepAliveRequest { id: keep_alive_stream.lease }).await;
-        match keep_alive_stream.answers.message().await? {
-            Some(answer) if answer.ttl > 0 => Ok(()),
+        let _ = keep_alive_stream
+            .requests
+            .send(LeaseKeepAliveRequest { id: keep_alive_stream.lease })
+            .await;
+        match keep_alive_stream.responses.message().await? {
+            Some(response) if response.ttl > 0 => Ok(()),
             other => Err(Status::data_loss(format!("the lease has expired: {other:?}"))),
         }
     }

@@ -181,7 +181,8 @@ mod tests {
         let rotated: fn(&mut ArchiveDetail) = |it| {
             it.then.insert("root r1".into(), String::new());
             it.named.push("root r1 was replaced".into());
-            (it.restored, it.is_undone) = (Some(it.then.clone()), true);
+            it.restored = Some(it.then.clone());
+            it.is_undone = true;
         };
         let after_a_good_one = |change| [&lines(|_| {})[..], &lines(change)[2..]].concat();
         for change in [rotated, |it| it.restored = None] {

@@ -120,11 +120,13 @@ mod tests {
                 [observed("_rk/f/m", Some("open"), 2), observed_leased("k", "1", 3), restore];
             expect(super::check, &lines, violation);
         };
+
         let closed = r#""closed",2,1000,2"#;
         check(closed, 7, "", None);
         check(closed, 0, "", Some("Leased: k was"));
         check(closed, 7, r#""k""#, Some("k has outlived its lease"));
         check(r#""open",2,2,1"#, 7, "", Some("Control: _rk/f/m was"));
+
         expect(
             super::check,
             &[r#""process":1,"type":"ok","f":"restore","error":"gap""#],

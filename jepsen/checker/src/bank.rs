@@ -103,10 +103,10 @@ mod tests {
         let mut held: BTreeMap<String, i64> =
             (0..ACCOUNTS).map(|number| (format!("b/{number}"), 100)).collect();
         held.extend([("b/0".to_owned(), first), ("b/1".to_owned(), second)]);
-        let held = serde_json::to_string(&held).unwrap();
+        let balances = serde_json::to_string(&held).unwrap();
         vec![
             r#""process":1,"type":"invoke","f":"balances""#.to_owned(),
-            format!(r#""process":1,"type":"ok","f":"balances","revision":2,"detail":{held}"#),
+            format!(r#""process":1,"type":"ok","f":"balances","revision":2,"detail":{balances}"#),
         ]
     }
 

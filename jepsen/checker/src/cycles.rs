@@ -112,9 +112,11 @@ impl<'a> DependencyBuilder<'a> {
                     ListStep::Append { k, v } => own.entry(k).or_default().push(v.clone()),
                     ListStep::R { k, v } => {
                         let list = v.as_deref().unwrap_or_default();
-                        let mine = own.get(k.as_str()).map(Vec::as_slice).unwrap_or_default();
-                        let (before, after) = list.split_at(list.len().saturating_sub(mine.len()));
-                        if after != mine {
+                        let own_appends =
+                            own.get(k.as_str()).map(Vec::as_slice).unwrap_or_default();
+                        let (before, after) =
+                            list.split_at(list.len().saturating_sub(own_appends.len()));
+                        if after != own_appends {
                             self.violation(
                                 at,
                                 format_args!("it does not see its own elements in {k}"),
@@ -136,20 +138,23 @@ impl<'a> DependencyBuilder<'a> {
     /// Returns which transactions were certainly executed, because they were acknowledged or
     /// because an element that they appended was read.
     fn done(&self, lists: &BTreeMap<&str, ListHistory>) -> Vec<bool> {
-        let mut done: Vec<bool> = self.transactions.iter().map(|it| it.done().is_some()).collect();
+        let mut is_complete: Vec<bool> =
+            self.transactions.iter().map(|it| it.done().is_some()).collect();
         for list in lists.values() {
-            let seen = list.longest.iter().filter_map(|element| list.writers.get(element.as_str()));
-            seen.for_each(|&writer| done[writer] = true);
+            let writers =
+                list.longest.iter().filter_map(|element| list.writers.get(element.as_str()));
+            writers.for_each(|&writer| is_complete[writer] = true);
         }
-        done
+        is_complete
     }
 
     /// Adds the dependencies that the lists show.
     fn add_list_order(&mut self, lists: &BTreeMap<&'a str, ListHistory<'a>>) {
         let done = self.done(lists);
         for (key, list) in lists.iter().filter(|(_, list)| !list.readers.is_empty()) {
-            let mut seen = BTreeSet::new();
-            if let Some(twice) = list.longest.iter().find(|element| !seen.insert(element.as_str()))
+            let mut visited = BTreeSet::new();
+            if let Some(twice) =
+                list.longest.iter().find(|element| !visited.insert(element.as_str()))
             {
                 self.violations.push(format!("{key} contains {twice} twice"));
             }
@@ -177,8 +182,10 @@ impl<'a> DependencyBuilder<'a> {
 
             // An element that was certainly appended, but appears in no list that was read, comes
             // after all readers.
-            let unread =
-                list.writers.iter().filter(|(element, at)| done[**at] && !seen.contains(*element));
+            let unread = list
+                .writers
+                .iter()
+                .filter(|(element, at)| done[**at] && !visited.contains(*element));
             let unread: Vec<usize> = unread.map(|(_, at)| *at).collect();
 
             for (reader, read) in &list.readers {
@@ -345,8 +352,8 @@ impl DependencyGraph {
         let left = self.cyclic_part(allowed);
         left.range(..self.transactions).find_map(|&start| {
             let mut predecessors: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
-            let mut reached = VecDeque::from([start]);
-            while let Some(at) = reached.pop_front() {
+            let mut queue = VecDeque::from([start]);
+            while let Some(at) = queue.pop_front() {
                 for (to, why) in self.next(at, allowed).filter(|(to, _)| left.contains(to)) {
                     if predecessors.contains_key(&to) {
                         continue;
@@ -356,11 +363,7 @@ impl DependencyGraph {
                         return Some(self.path_back(start, &predecessors));
                     }
                     // Points in time do not count towards the length.
-                    if to < self.transactions {
-                        reached.push_back(to)
-                    } else {
-                        reached.push_front(to)
-                    }
+                    if to < self.transactions { queue.push_back(to) } else { queue.push_front(to) }
                 }
             }
             None
@@ -466,6 +469,7 @@ mod tests {
         );
         concurrently(&["a+1 a+2", "a=1", "a=1,2"], Some("G1b:"));
         concurrently(&["a=7"], Some("never appended"));
+
         // An operation with an unknown outcome may have been done or not.
         check(
             &[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=1")],
@@ -475,6 +479,7 @@ mod tests {
             &[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=")],
             None,
         );
+
         // It can't have been done in part (found by the fuzz target `cycles`).
         let half = [
             (1, "invoke", "a+1 b+2"),

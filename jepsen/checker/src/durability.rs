@@ -11,13 +11,13 @@ use crate::interning::SharedStr;
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let property = "acknowledged writes are not lost";
-    let added: BTreeMap<&str, Kind> = (history.operations)
+    let additions: BTreeMap<&str, Kind> = (history.operations)
         .iter()
         .filter(|operation| operation.invoke.f == Function::Add)
         .filter_map(|operation| Some((operation.invoke.key.as_deref()?, operation.outcome())))
         .collect();
     let acknowledged: BTreeSet<&str> =
-        added.iter().filter(|(_, kind)| **kind == Kind::Ok).map(|(key, _)| *key).collect();
+        additions.iter().filter(|(_, kind)| **kind == Kind::Ok).map(|(key, _)| *key).collect();
 
     let mut violations = Vec::new();
     let mut reads = 0;
@@ -40,7 +40,7 @@ pub fn check(history: &History) -> Verdict {
 
         report(acknowledged.difference(&held).copied().collect(), "were acknowledged but are lost");
         let with_outcome = |kind: Option<Kind>| {
-            held.iter().copied().filter(|key| added.get(key).copied() == kind).collect()
+            held.iter().copied().filter(|key| additions.get(key).copied() == kind).collect()
         };
         report(with_outcome(Some(Kind::Fail)), "exist although adding them failed");
         report(with_outcome(None), "exist but were never added");
@@ -49,7 +49,7 @@ pub fn check(history: &History) -> Verdict {
         }
     }
 
-    if !added.is_empty() && reads == 0 {
+    if !additions.is_empty() && reads == 0 {
         violations.push("there was no final read".to_owned());
     }
 
@@ -79,6 +79,7 @@ mod tests {
             ];
             expect(super::check, &lines, violation);
         };
+
         check(r#""done""#, None);
         check(r#""done","unknown""#, None);
         check("", Some("are lost, the first is done"));

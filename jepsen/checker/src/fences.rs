@@ -38,7 +38,8 @@ pub fn check(history: &History) -> Verdict {
                 known.insert(event.process, highest);
             }
             (Kind::Ok, Some(true)) => {
-                (made, highest) = (made + 1, highest.max(term));
+                made += 1;
+                highest = highest.max(term);
                 if let Some(higher) = known.get(&event.process).filter(|known| term < **known) {
                     violations.push(format!(
                         "{}: term {term} made a change after term {higher}",

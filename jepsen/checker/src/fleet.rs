@@ -139,11 +139,11 @@ impl FleetState {
     pub fn incomplete(&self) -> Vec<String> {
         let describe = |(name, Deployment { image, replicas, .. }): (&String, &Deployment)| {
             let own = self.running.values().filter(|task| task.service == *name);
-            let mut found: Vec<_> = own.map(|task| (task.slot, &task.image)).collect();
-            found.sort();
+            let mut slots: Vec<_> = own.map(|task| (task.slot, &task.image)).collect();
+            slots.sort();
             let wanted: Vec<_> = (1..=*replicas).map(|slot| (slot, image)).collect();
-            (found != wanted)
-                .then(|| format!("{name} must run {image} in {replicas} slots, but runs {found:?}"))
+            (slots != wanted)
+                .then(|| format!("{name} must run {image} in {replicas} slots, but runs {slots:?}"))
         };
         self.services.iter().filter_map(describe).collect()
     }

@@ -257,7 +257,7 @@ pub fn parse(text: &str) -> Result<Vec<Event>, String> {
 /// Reads a history from its file. An incomplete last line, left by an aborted run, is ignored.
 ///
 /// # Errors
-/// See [`parse`]; also if the file can't be read.
+/// Fails like [`parse`], or if the file cannot be read.
 pub fn read(path: &Path) -> Result<Vec<Event>, String> {
     let named = |error: io::Error| format!("{}: {error}", path.display());
     with_interning(|| read_lines(BufReader::new(File::open(path).map_err(named)?), named))

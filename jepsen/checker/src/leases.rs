@@ -19,7 +19,7 @@ pub(crate) const SECOND: u64 = 1_000_000_000;
 /// The maximum time for which keys may outlive the TTL. A lost expiry is proposed again after 5 s.
 const MAX_DELAY: u64 = 8 * SECOND;
 /// If no operation completed for this long, no leader was serving.
-const SILENCE: u64 = SECOND;
+const LEADERLESS_AFTER: u64 = SECOND;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -71,14 +71,14 @@ pub fn check(history: &History) -> Verdict {
 fn without_their_lease(log: &ChangeLog) -> Vec<String> {
     let first = |key| {
         let mut leased = BTreeSet::new();
-        let found =
+        let version =
             log.versions(key).iter().filter(|version| version.value.is_some()).find(|version| {
                 leased.extend((version.lease != 0).then_some(version.value));
                 version.lease == 0 && leased.contains(&version.value)
             })?;
         Some(format!(
             "event {}: revision {} wrote {key} again, without its lease",
-            found.event, found.revision
+            version.event, version.revision
         ))
     };
     log.keys().filter_map(first).collect()
@@ -214,8 +214,9 @@ impl LeaderPeriods {
         {
             let (Some(_), Some(of)) = (event.revision, event.term) else { continue };
             let last = served.last().map_or(0, |(time, _)| *time);
-            if of > term || event.time > last + SILENCE {
-                (term, since) = (term.max(of), event.time);
+            if of > term || event.time > last + LEADERLESS_AFTER {
+                term = term.max(of);
+                since = event.time;
             }
             served.push((event.time, since));
         }
@@ -227,7 +228,7 @@ impl LeaderPeriods {
     pub(crate) fn since(&self, time: u64) -> u64 {
         let before = self.0.partition_point(|(at, _)| *at <= time);
         match self.0[..before].last() {
-            Some((at, since)) if time <= at + SILENCE => *since,
+            Some((at, since)) if time <= at + LEADERLESS_AFTER => *since,
             _ => time,
         }
     }

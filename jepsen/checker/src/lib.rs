@@ -69,8 +69,8 @@ static ALL: [Check; 20] = [
 /// required to have failed.
 pub fn all(events: &[Event], canary: bool) -> Vec<Verdict> {
     let history = History::of(events);
-    let done: BTreeSet<Function> = events.iter().map(|event| event.f).collect();
-    let applicable = ALL.iter().filter(|(of, _)| of.iter().any(|f| done.contains(f)));
+    let functions: BTreeSet<Function> = events.iter().map(|event| event.f).collect();
+    let applicable = ALL.iter().filter(|(of, _)| of.iter().any(|f| functions.contains(f)));
     let mut checks: Vec<fn(&History) -> Verdict> = applicable.map(|(_, check)| *check).collect();
 
     if !history.invalid.is_empty() {
@@ -78,7 +78,7 @@ pub fn all(events: &[Event], canary: bool) -> Vec<Verdict> {
     }
     if canary {
         checks.push(locks::canary);
-    } else if done.contains(&Function::Unfenced) {
+    } else if functions.contains(&Function::Unfenced) {
         checks.push(locks::unfenced);
     }
 

@@ -92,9 +92,9 @@ impl<'a> KeyOperation<'a> {
         let invoke = operation.invoke;
         let value = invoke.value.as_deref();
         let expected = invoke.expected.as_deref();
-        let done = operation.done();
+        let completion = operation.done();
 
-        let action = match (invoke.f, operation.outcome(), done) {
+        let action = match (invoke.f, operation.outcome(), completion) {
             (_, Kind::Fail, _) => return None,
             (Function::Read, Kind::Ok, Some(end)) => KeyAction::Read(end.value.as_deref()),
             (Function::Read, _, _) => return None,
@@ -107,7 +107,7 @@ impl<'a> KeyOperation<'a> {
             (Function::Cas, _, _) => KeyAction::Swap { expected, value: value? },
             _ => return None,
         };
-        let end = done.map(|end| end.index);
+        let end = completion.map(|end| end.index);
         Some(Self { action, begin: invoke.index, end, process: invoke.process })
     }
 
@@ -398,12 +398,14 @@ mod tests {
             operation(SAW_X, 3, Some(4)),
         ];
         assert!(good(&beside));
+
         let back = [
             operation(X, 0, Some(9)),
             operation(SAW_X, 1, Some(2)),
             operation(SAW_NOTHING, 3, Some(4)),
         ];
         assert!(!good(&back));
+
         // Two readers see two writes in opposite orders.
         let opposite = [
             operation(X, 0, Some(20)),
@@ -442,6 +444,7 @@ mod tests {
             operation(SAW_Y, 4, Some(5))
         ]));
         assert!(!good(&[operation(swap, 2, Some(3))]));
+
         // Two compare-and-sets both find x.
         let other = KeyAction::Swap { expected: Some("x"), value: "z" };
         assert!(!good(&[
@@ -449,6 +452,7 @@ mod tests {
             operation(swap, 2, Some(9)),
             operation(other, 3, Some(8))
         ]));
+
         let maybe = swap;
         assert!(good(&[
             operation(X, 0, Some(1)),

@@ -133,6 +133,7 @@ mod tests {
         ];
         let history = events_of(&lines);
         let log = ChangeLog::of(&history, "x/");
+
         let at = |revision| {
             let version = log.at("x/a", revision)?;
             Some((version.value.unwrap(), version.create, version.revision, version.version))
@@ -140,9 +141,11 @@ mod tests {
         let all: Vec<_> = (1..7).map(at).collect();
         let (one, two, new) = (Some(("1", 2, 2, 1)), Some(("2", 2, 3, 2)), Some(("3", 6, 6, 1)));
         assert_eq!(all, [None, one, two, two, None, new]);
+
         assert_eq!(log.range("x/a", "x/b", 6).len(), 1);
         assert_eq!(log.range("x/", "x0", 6).len(), 2);
         assert_eq!(log.range("x/b", "x/a", 6).len(), 0);
+
         assert_eq!(log.changes(5), BTreeMap::from([("x/a", None)]));
         assert_eq!(log.changes(6).len(), 2);
         assert_eq!(log.changes(4).len(), 0);

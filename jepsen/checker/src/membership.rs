@@ -12,8 +12,8 @@ use crate::workloads::END;
 pub fn check(history: &History) -> Verdict {
     let property = "removed members stay removed";
     let mut violations = Vec::new();
-    let done = || history.operations.iter().filter_map(|it| Some((it.invoke, it.done()?)));
-    let of = |f: Function| done().filter(move |(_, end)| end.f == f);
+    let completed_ops = || history.operations.iter().filter_map(|it| Some((it.invoke, it.done()?)));
+    let of = |f: Function| completed_ops().filter(move |(_, end)| end.f == f);
 
     // For each ID, the index of the event after which it was removed.
     let removed: BTreeMap<&str, u64> = of(Function::Remove)
@@ -22,7 +22,7 @@ pub fn check(history: &History) -> Verdict {
     let was_removed_before =
         |id: &str, invoke: &Event| removed.get(id).is_some_and(|at| *at < invoke.index);
 
-    for (invoke, end) in done().filter(|(_, end)| needs_others(end.f)) {
+    for (invoke, end) in completed_ops().filter(|(_, end)| needs_others(end.f)) {
         if let Some(id) = end.member.as_deref().filter(|id| was_removed_before(id, invoke)) {
             violations.push(format!(
                 "event {}: {id} acknowledged {:?} after it was removed",

@@ -142,8 +142,8 @@ fn range(
     match result {
         RangeResult::Compacted(oldest) => {
             counts.rejected += 1;
-            let known = oldest <= possible && (query.local || oldest >= certain);
-            if query.revision == 0 || query.revision >= oldest || !known {
+            let is_possible = oldest <= possible && (query.local || oldest >= certain);
+            if query.revision == 0 || query.revision >= oldest || !is_possible {
                 return Err(format!(
                     "revision {} was rejected as compacted up to {oldest}; expected between \
                      {certain} and {possible}",
@@ -233,17 +233,18 @@ fn compare(
         ));
     }
 
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen_keys = std::collections::BTreeSet::new();
     for (row, sort_value_here) in rows.iter().zip(&sort_values) {
-        let found = expected.iter().find(|(key, _)| *key == row.key);
-        let same = found.is_some_and(|(key, found)| {
-            let value = if query.keys { "" } else { found.value.unwrap_or_default() };
-            (row.create, row.modified, row.version) == (found.create, found.revision, found.version)
+        let expected_row = expected.iter().find(|(key, _)| *key == row.key);
+        let same = expected_row.is_some_and(|(key, expected_row)| {
+            let value = if query.keys { "" } else { expected_row.value.unwrap_or_default() };
+            (row.create, row.modified, row.version)
+                == (expected_row.create, expected_row.revision, expected_row.version)
                 && row.value == value
-                && sort_value(query.by, key, found) == *sort_value_here
+                && sort_value(query.by, key, expected_row) == *sort_value_here
         });
-        if !same || !seen.insert(&row.key) {
-            return Err(format!("it returned {row:?} at {revision}, expected {found:?}"));
+        if !same || !seen_keys.insert(&row.key) {
+            return Err(format!("it returned {row:?} at {revision}, expected {expected_row:?}"));
         }
     }
     Ok(())
@@ -324,11 +325,13 @@ mod tests {
         query(&newest, found(&[b.clone(), c.clone()], true, 3), Some("it returned"));
         query(&newest, found(&[c.clone(), b.clone()], false, 3), Some("no more"));
         query(&newest, found(&[b.clone(), a.clone()], true, 3), Some("it returned"));
+
         // a and c were both written once, so either may come first.
         let least = RangeQuery { by: SortKey::Version, limit: 1, ..all(4) };
         query(&least, found(std::slice::from_ref(&a), true, 3), None);
         query(&least, found(std::slice::from_ref(&c), true, 3), None);
         query(&least, found(std::slice::from_ref(&b), true, 3), Some("it returned"));
+
         query(&RangeQuery { since: 3, ..all(4) }, found(&[b, c], false, 3), None);
         query(&RangeQuery { count: true, ..all(4) }, found(&[], false, 3), None);
         query(

@@ -49,9 +49,9 @@ pub fn check(history: &History) -> Verdict {
             } else if served.is_none() {
                 cut_short += 1;
             } else {
-                let known = slowest.entry(fault).or_insert((took, node));
-                if took > known.0 {
-                    *known = (took, node);
+                let slowest_so_far = slowest.entry(fault).or_insert((took, node));
+                if took > slowest_so_far.0 {
+                    *slowest_so_far = (took, node);
                 }
             }
         }

@@ -15,7 +15,7 @@ pub fn check(history: &History) -> Verdict {
     let mut events = BTreeMap::new();
     let mut end = BTreeMap::new();
     for event in history.done(Function::Hash) {
-        let place: (i64, i64) = match event.detail() {
+        let position: (i64, i64) = match event.detail() {
             Ok(place) => place,
             Err(why) => {
                 violations.push(why);
@@ -24,10 +24,10 @@ pub fn check(history: &History) -> Verdict {
         };
         let (hash, node) =
             (event.value.as_deref().unwrap_or("?"), event.node.as_deref().unwrap_or("?"));
-        hashes.entry(place).or_default().entry(hash).or_default().insert(node);
-        events.insert(place, event.index);
+        hashes.entry(position).or_default().entry(hash).or_default().insert(node);
+        events.insert(position, event.index);
         if event.key.as_deref() == Some(END) {
-            end.insert(node, (hash, place));
+            end.insert(node, (hash, position));
         }
     }
 
@@ -62,13 +62,13 @@ mod tests {
     use super::*;
     use crate::expect;
 
-    fn check_hashes(answers: &[(&str, &str, i64, i64, &str)], violation: Option<&str>) {
+    fn check_hashes(responses: &[(&str, &str, i64, i64, &str)], violation: Option<&str>) {
         let line = |(node, hash, revision, compacted, key): &(&str, &str, i64, i64, &str)| {
             format!(
                 r#""process":1,"type":"ok","f":"hash","node":"{node}","value":"{hash}","detail":[{revision},{compacted}],"key":"{key}""#
             )
         };
-        let lines: Vec<String> = answers.iter().map(line).collect();
+        let lines: Vec<String> = responses.iter().map(line).collect();
         expect(check, &lines, violation);
     }
 

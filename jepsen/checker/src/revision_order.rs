@@ -23,14 +23,14 @@ pub fn check(history: &History) -> Verdict {
     order.resolve(history);
     order.real_time(history);
 
-    let seen = order.resolved.len();
+    let resolved_count = order.resolved.len();
     let reads = order.replay(&history.operations);
     let unresolved =
         history.operations.iter().filter(|op| op.writes() && op.outcome() == Kind::Info).count();
     let checked = format!(
         "{} writes and {reads} reads; of {unresolved} writes with an unknown outcome {} were seen",
         order.by_revision.len(),
-        seen
+        resolved_count
     );
     Verdict { property, checked, violations: order.violations }
 }
@@ -106,8 +106,9 @@ impl<'a> RevisionOrder<'a> {
     fn resolve(&mut self, history: &History<'a>) {
         // Keys of other workloads have their own checkers.
         let register = |event: &Event| event.key.as_deref().is_some_and(is_register);
-        let seen = history.events.iter().filter(|event| event.kind == Kind::Ok && register(event));
-        for event in seen.filter(|event| reads(event) || event.f == Function::Watch) {
+        let responses =
+            history.events.iter().filter(|event| event.kind == Kind::Ok && register(event));
+        for event in responses.filter(|event| reads(event) || event.f == Function::Watch) {
             let (Some(value), Some(found_at)) = (event.value.as_deref(), event.found_at) else {
                 continue;
             };
@@ -303,22 +304,27 @@ mod tests {
             )
         };
         let never = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"x","found_at":2,"revision":2"#;
+
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, never], None);
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3)], None);
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, never, READ, &read(3, 3)], None);
+
         // Seen at two revisions.
         after_w1(
             &[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, &read(4, 4)],
             Some("has revision 3"),
         );
+
         // At a revision that was already known before the write began.
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(1, 2)], Some("was already known"));
+
         // Seen and then lost.
         let forgotten = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"x","found_at":2,"revision":4"#;
         after_w1(
             &[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, forgotten],
             Some("the read returned"),
         );
+
         // Only a watcher saw it.
         let watched = r#""process":9,"type":"ok","f":"watch","key":"r/a","value":"z","found_at":3,"revision":3"#;
         after_w1(&[UNKNOWN[0], UNKNOWN[1], watched, READ, forgotten], Some("the read returned"));

@@ -54,9 +54,9 @@ pub fn check(history: &History) -> Verdict {
         violations.push("there is no final list of tasks".to_owned());
     }
 
-    let made = tasks.values().filter(|task| task.is_made).count();
+    let made_count = tasks.values().filter(|task| task.is_made).count();
     let reports = tasks.values().map(|task| task.reports).sum::<usize>();
-    let checked = format!("{made} tasks with {reports} accepted reports");
+    let checked = format!("{made_count} tasks with {reports} accepted reports");
     Verdict { property, checked, violations }
 }
 

@@ -152,9 +152,9 @@ fn acknowledged<'a>(history: &History<'a>) -> Vec<(i64, (&'a str, &'a str))> {
         let end = operation.done().filter(|end| end.swapped != Some(false))?;
         Some((end.revision?, change(operation.invoke)))
     });
-    let mut done: Vec<_> = done.collect();
-    done.sort_unstable();
-    done
+    let mut completed_ops: Vec<_> = done.collect();
+    completed_ops.sort_unstable();
+    completed_ops
 }
 
 fn compare(

@@ -36,7 +36,8 @@ pub fn check(history: &History) -> Verdict {
             .time
             .saturating_sub(last.time.max(served.since(operation.invoke.time)));
         if end.swapped == Some(true) {
-            (reported, longest) = (reported + 1, longest.max(end.time - last.time));
+            reported += 1;
+            longest = longest.max(end.time - last.time);
         } else if waited > BOUND {
             let (at, waited) = (end.name(), waited / SECOND);
             violations.push(format!(

@@ -10,17 +10,25 @@ pub fn difference<T: Debug + PartialEq>(etcd: &T, ours: &T) -> Option<String> {
     if etcd == ours {
         return None;
     }
+
     let (left, right) = (format!("{etcd:#?}"), format!("{ours:#?}"));
     let (left, right): (Vec<&str>, Vec<&str>) = (left.lines().collect(), right.lines().collect());
+
     let head = left.iter().zip(&right).take_while(|(a, b)| a == b).count();
-    let most = left.len().min(right.len()) - head;
-    let tail =
-        left.iter().rev().zip(right.iter().rev()).take(most).take_while(|(a, b)| a == b).count();
+    let max_tail = left.len().min(right.len()) - head;
+    let tail = left
+        .iter()
+        .rev()
+        .zip(right.iter().rev())
+        .take(max_tail)
+        .take_while(|(a, b)| a == b)
+        .count();
+
     let part = |name: &str, lines: &[&str]| {
         let lines = &lines[head..lines.len() - tail];
-        let shown: Vec<&str> = lines.iter().take(MAX_LINES).map(|line| line.trim()).collect();
+        let shown_lines: Vec<&str> = lines.iter().take(MAX_LINES).map(|line| line.trim()).collect();
         let more = if lines.len() > MAX_LINES { " …" } else { "" };
-        format!("    {name}: {}{more}", shown.join(" "))
+        format!("    {name}: {}{more}", shown_lines.join(" "))
     };
     Some(format!("{}\n{}", part("etcd", &left), part("ours", &right)))
 }

@@ -29,16 +29,18 @@ pub async fn sequence(
         // it.
         Err(_) => ServerPair::start(config).await?,
     };
+
     let mut generator = Generator::new(seed, auth);
     let mut report = SequenceReport::default();
     report.spent.insert("starting", began.elapsed());
-    let mut seen = 0;
+
+    let mut difference_count = 0;
     while report.steps.len() < requests {
         let step = generator.next(pair.known());
         let falsify = config.falsify == Some(report.steps.len());
         pair.step(&step, falsify, &mut report).await;
-        if report.differences.len() > seen {
-            seen = report.differences.len();
+        if report.differences.len() > difference_count {
+            difference_count = report.differences.len();
             if let Some(why) = pair.stop_reason(&report).await {
                 if let Some(last) = report.differences.last_mut() {
                     last.text.push_str(&format!("\n    stopped: {why}"));
@@ -47,6 +49,7 @@ pub async fn sequence(
             }
         }
     }
+
     for step in generator.last() {
         pair.step(&step, false, &mut report).await;
     }

@@ -21,7 +21,7 @@ use crate::request::{ApiRequest, ApiResponse};
 use crate::server::ServerAddress;
 
 /// A request without a response after this time is reported as an error with code -1.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection to one server, with its tokens and its member ID.
 #[derive(Debug)]
@@ -51,23 +51,24 @@ impl EndpointClient {
     /// The server does not start in time.
     pub async fn connect(address: &ServerAddress, member: usize) -> Result<Self, String> {
         let channel = address.connect(member).await?;
-        let big = 64 << 20;
+        let max_message_bytes = 64 << 20;
         let mut endpoint = Self {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(big),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(max_message_bytes),
             lease: LeaseClient::new(channel.clone()),
             cluster: ClusterClient::new(channel.clone()),
             maintenance: MaintenanceClient::new(channel.clone()),
             auth: AuthClient::new(channel.clone()),
-            watch: WatchClient::new(channel).max_decoding_message_size(big),
+            watch: WatchClient::new(channel).max_decoding_message_size(max_message_bytes),
             tokens: HashMap::new(),
             member: 0,
         };
+
         let mut last = String::new();
         for _ in 0..200 {
             match endpoint.kv.range(RangeRequest { key: "?".into(), ..Default::default() }).await {
-                Ok(answer) => {
+                Ok(response) => {
                     endpoint.member =
-                        answer.into_inner().header.map_or(0, |header| header.member_id);
+                        response.into_inner().header.map_or(0, |header| header.member_id);
                     return Ok(endpoint);
                 }
                 Err(status) => last = status.to_string(),
@@ -91,16 +92,17 @@ impl EndpointClient {
 
     /// Sends one request and returns its normalized response.
     pub async fn send(&mut self, request: &ApiRequest, user: Option<&str>) -> ApiResponse {
-        let answer = tokio::time::timeout(ANSWER_LIMIT, self.dispatch(request, user)).await;
-        let answer = match answer {
-            Ok(answer) => answer.unwrap_or_else(|status| ApiResponse::from_status(&status)),
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, self.dispatch(request, user)).await;
+        let response = match response {
+            Ok(response) => response.unwrap_or_else(|status| ApiResponse::from_status(&status)),
             Err(_) => ApiResponse::Error { code: -1, text: "no answer in time".to_owned() },
         };
-        if let (ApiRequest::Authenticate(sent), ApiResponse::Authenticate(got)) = (request, &answer)
+        if let (ApiRequest::Authenticate(sent), ApiResponse::Authenticate(got)) =
+            (request, &response)
         {
             self.tokens.insert(sent.name.clone(), got.token.clone());
         }
-        self.normalized(answer)
+        self.normalized(response)
     }
 
     async fn dispatch(
@@ -200,10 +202,12 @@ impl EndpointClient {
 
     /// Whether the server still responds to requests.
     pub async fn is_alive(&mut self) -> bool {
-        let asked = self.maintenance.status(StatusRequest {});
-        tokio::time::timeout(ANSWER_LIMIT, asked).await.is_ok_and(|answer| match answer {
-            Ok(_) => true,
-            Err(status) => status.code() != tonic::Code::Unavailable,
+        let status_call = self.maintenance.status(StatusRequest {});
+        tokio::time::timeout(RESPONSE_TIMEOUT, status_call).await.is_ok_and(|response| {
+            match response {
+                Ok(_) => true,
+                Err(status) => status.code() != tonic::Code::Unavailable,
+            }
         })
     }
 
@@ -249,14 +253,16 @@ impl EndpointClient {
                 status.errors.sort();
                 status.version.clear();
                 status.storage_version.clear();
-                (status.db_size, status.db_size_in_use, status.db_size_quota) = (0, 0, 0);
+                status.db_size = 0;
+                status.db_size_in_use = 0;
+                status.db_size_quota = 0;
                 status.leader = u64::from(status.leader == self.member);
                 status.raft_index = u64::from(status.raft_index > 0);
                 status.raft_applied_index = u64::from(status.raft_applied_index > 0);
                 status.raft_term = u64::from(status.raft_term > 0);
                 status.downgrade_info = None;
             }
-            // Enabling authentication increases it only on raft-kv.
+            // Only raft-kv increments the auth revision when authentication is enabled.
             ApiResponse::AuthStatus(status) => {
                 status.auth_revision = u64::from(status.auth_revision > 0);
             }
@@ -274,8 +280,8 @@ fn normalize_header(header: &mut ResponseHeader) {
 }
 
 macro_rules! headers {
-    ($answer:expr, $($name:ident)*) => {
-        match $answer {
+    ($response:expr, $($name:ident)*) => {
+        match $response {
             $(ApiResponse::$name(inner) => inner.header.as_mut(),)*
             ApiResponse::KeepAlive(all) => all.first_mut().and_then(|one| one.header.as_mut()),
             ApiResponse::Error { .. } => None,
@@ -284,8 +290,8 @@ macro_rules! headers {
 }
 
 /// The header of a response.
-pub fn header_of(answer: &mut ApiResponse) -> Option<&mut ResponseHeader> {
-    headers!(answer, Range RangeStream Put Delete Txn Compact Grant GrantBriefly Revoke TimeToLive Leases
+pub fn header_of(response: &mut ApiResponse) -> Option<&mut ResponseHeader> {
+    headers!(response, Range RangeStream Put Delete Txn Compact Grant GrantBriefly Revoke TimeToLive Leases
         MemberList MemberAdd MemberRemove MemberUpdate MemberPromote Alarm Status Defragment MoveLeader
         Authenticate AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword
         UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission

@@ -14,11 +14,12 @@ pub fn watch_difference(etcd: &WatchItems, ours: &WatchItems) -> Option<String> 
         if left == right {
             continue;
         }
+
         let at = left.iter().zip(right).take_while(|(a, b)| a == b).count();
         let show = |lines: &[WatchItem]| {
-            let shown: Vec<String> =
+            let shown_lines: Vec<String> =
                 lines.iter().skip(at).take(2).map(|line| format!("{line:?}")).collect();
-            format!("({} lines) {}", lines.len(), shown.join(", "))
+            format!("({} lines) {}", lines.len(), shown_lines.join(", "))
         };
         return Some(format!(
             "    watch {id}, from line {at}:\n    etcd: {}\n    ours: {}",
@@ -30,8 +31,8 @@ pub fn watch_difference(etcd: &WatchItems, ours: &WatchItems) -> Option<String> 
 }
 
 /// An error as its code and text; `done` for a response without an error.
-pub fn error_text(answer: &ApiResponse) -> String {
-    match answer {
+pub fn error_text(response: &ApiResponse) -> String {
+    match response {
         ApiResponse::Error { code, text } => format!("{code} {}", abbreviate(text, 80)),
         _ => "done".to_owned(),
     }
@@ -55,9 +56,9 @@ pub fn without_values(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Shortens `text` to `most` characters. Long runs of one character, which large values have, are
-/// replaced by their length.
-pub fn abbreviate(text: &str, most: usize) -> String {
+/// Shortens `text` to `max_chars` characters. A long run of one character, as in a large value, is
+/// replaced by its length.
+pub fn abbreviate(text: &str, max_chars: usize) -> String {
     let mut short = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -69,7 +70,8 @@ pub fn abbreviate(text: &str, most: usize) -> String {
         }
         rest = &rest[end..];
     }
-    match short.char_indices().nth(most) {
+
+    match short.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", &short[..end]),
         None => short,
     }

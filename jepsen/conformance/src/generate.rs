@@ -215,8 +215,10 @@ impl Generator {
         request.count_only = self.one_in(8);
         if self.one_in(4) {
             let mut filter = || if self.one_in(3) { self.revision() } else { 0 };
-            (request.min_mod_revision, request.max_mod_revision) = (filter(), filter());
-            (request.min_create_revision, request.max_create_revision) = (filter(), filter());
+            request.min_mod_revision = filter();
+            request.max_mod_revision = filter();
+            request.min_create_revision = filter();
+            request.max_create_revision = filter();
         }
         request
     }

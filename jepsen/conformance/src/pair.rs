@@ -195,13 +195,13 @@ impl ServerPair {
 
         report.requests += 1;
         let ours = self.endpoints[1].send(request, user).await;
-        let asked = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
+        let request_text = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
 
         if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
             return report.add(
                 Some(name),
                 format!("{}: {}", request.name(), error_text(&ours)),
-                asked,
+                request_text,
             );
         }
 
@@ -209,7 +209,7 @@ impl ServerPair {
         report.add(
             None,
             kind,
-            format!("{asked}\n    expected one of: {expected:?}\n    ours: {ours:?}"),
+            format!("{request_text}\n    expected one of: {expected:?}\n    ours: {ours:?}"),
         );
     }
 
@@ -308,8 +308,9 @@ impl ServerPair {
         }
 
         if !etcd.is_from_server() || !ours.is_from_server() {
-            let asked = abbreviate(&format!("{request:?}"), 3000);
-            let text = format!("as {user:?}: {asked}\n    etcd: {etcd:?}\n    ours: {ours:?}");
+            let request_text = abbreviate(&format!("{request:?}"), 3000);
+            let text =
+                format!("as {user:?}: {request_text}\n    etcd: {etcd:?}\n    ours: {ours:?}");
             let kind = format!("{}: a server exited or did not respond", request.name());
             report.add(None, kind, text);
             self.has_lost_server = true;
@@ -335,8 +336,9 @@ impl ServerPair {
             Comparison { request: Some(request), user, answers: Some((etcd, ours)), ..self.case() };
 
         let kind = format!("{}: {}", request.name(), difference_kind(etcd, ours, &shown));
-        let asked = abbreviate(&format!("{request:?}"), 1500);
-        let text = format!("as {user:?} (compacted {}): {asked}\n{shown}", self.known.compacted);
+        let request_text = abbreviate(&format!("{request:?}"), 1500);
+        let text =
+            format!("as {user:?} (compacted {}): {request_text}\n{shown}", self.known.compacted);
         report.add(find_known_difference(&case), kind, text);
     }
 
@@ -377,7 +379,8 @@ impl ServerPair {
             return Some((None, shown));
         }
 
-        let shown = difference(&etcd_end, &our_end).or_else(|| watch_difference(&etcd, &ours))?;
+        let description =
+            difference(&etcd_end, &our_end).or_else(|| watch_difference(&etcd, &ours))?;
         let case = Comparison {
             user: one.user.as_deref(),
             revision: one.known.revision.max(1),
@@ -387,7 +390,7 @@ impl ServerPair {
             ends: (etcd_end, our_end),
             ..self.case()
         };
-        Some((find_known_difference(&case), shown))
+        Some((find_known_difference(&case), description))
     }
 
     /// Whether both streams agree, so that waiting for more events is not necessary.
@@ -404,9 +407,9 @@ impl ServerPair {
     fn compare_streams(&self, report: &mut SequenceReport) {
         for one in &self.streams {
             let Some((known, shown)) = self.stream_difference(one) else { continue };
-            let asked = abbreviate(&format!("{:?}", one.requests), 6000);
+            let request_text = abbreviate(&format!("{:?}", one.requests), 6000);
             let text = format!(
-                "as {:?} (opened at compacted {}) {asked}\n{shown}",
+                "as {:?} (opened at compacted {}) {request_text}\n{shown}",
                 one.user, one.known.compacted
             );
             report.add(known, format!("Watch: {}", abbreviate(&without_values(&shown), 90)), text);

@@ -26,9 +26,9 @@ pub const NO_SPACE: ExpectedError = (8, "etcdserver: mvcc: database space exceed
 /// The token is not valid.
 pub const INVALID_TOKEN: ExpectedError = (16, "etcdserver: invalid auth token");
 
-/// Whether `answer` is exactly this error.
-pub fn matches_error(answer: &ApiResponse, rejection: ExpectedError) -> bool {
-    matches!(answer, ApiResponse::Error { code, text } if (*code, text.as_str()) == rejection)
+/// Whether `response` is exactly this error.
+pub fn matches_error(response: &ApiResponse, rejection: ExpectedError) -> bool {
+    matches!(response, ApiResponse::Error { code, text } if (*code, text.as_str()) == rejection)
 }
 
 /// If `request` is a put that etcd accepts but that is too large for raft-kv, returns the errors

@@ -10,7 +10,7 @@ use test_kit::{Process, free_addr};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 /// The time that a server has to start.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The three TLS files that a client needs.
@@ -51,6 +51,7 @@ impl ServerAddress {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{}", self.addrs[member]))
             .map_err(|error| error.to_string())?
             .connect_timeout(Duration::from_secs(2));
+
         let endpoint = match &self.files {
             None => endpoint,
             Some(files) => {
@@ -62,11 +63,14 @@ impl ServerAddress {
                 endpoint.tls_config(config).map_err(|error| error.to_string())?
             }
         };
+
         let began = Instant::now();
         loop {
             match endpoint.connect().await {
                 Ok(channel) => return Ok(channel),
-                Err(error) if began.elapsed() > START_LIMIT => return Err(format!("{:?}", error)),
+                Err(error) if began.elapsed() > START_TIMEOUT => {
+                    return Err(format!("{:?}", error));
+                }
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
@@ -117,8 +121,8 @@ impl Server {
 pub fn memory_dir(prefix: &str) -> Result<TempDir, String> {
     let memory = Path::new("/dev/shm");
     let builder = tempfile::Builder::new().prefix(prefix).to_owned();
-    let made = if memory.is_dir() { builder.tempdir_in(memory) } else { builder.tempdir() };
-    made.map_err(|error| error.to_string())
+    let created = if memory.is_dir() { builder.tempdir_in(memory) } else { builder.tempdir() };
+    created.map_err(|error| error.to_string())
 }
 
 /// One member of etcd.
@@ -141,12 +145,14 @@ impl Etcd {
         let scheme = if files.is_some() { "https" } else { "http" };
         let (client_url, peer_url) = (format!("{scheme}://{client}"), format!("http://{peer}"));
         let (data_dir, cluster) = (dir.path().join("data"), format!("n1={peer_url}"));
+
         let mut command = test_kit::etcd("n1", &data_dir, &client_url, &peer_url, &cluster)?;
         command.args(["--bcrypt-cost", "4", "--logger", "zap", "--log-level", "error"]);
         if let Some(files) = &files {
             command.arg("--client-cert-auth").arg("--trusted-ca-file").arg(&files.ca);
             command.arg("--cert-file").arg(&files.cert).arg("--key-file").arg(&files.key);
         }
+
         let process = Process::start_in(dir.path(), "n1", &command)?;
         Ok(Self { process, address: ServerAddress { addrs: vec![client.to_string()], files }, dir })
     }
@@ -206,10 +212,13 @@ impl RaftKv {
         let files = TlsFiles::in_dir(&self.cluster.members()[0].data_dir.join("cert"));
         let all = fs::read_to_string(&files.cert)
             .map_err(|error| format!("{}: {error}", files.cert.display()))?;
+
         let mut certificates: Vec<&str> =
             all.split_inclusive(END).filter(|part| part.contains(END)).collect();
-        // The last one contains the address. Other servers than raft-kv only present the first one.
+        // Move the last certificate, which contains the address, to the front, because other
+        // servers present only the first one.
         certificates.rotate_right(1);
+
         let cert = self.dir.path().join("etcd.pem");
         fs::write(&cert, certificates.join("\n"))
             .map_err(|error| format!("{}: {error}", cert.display()))?;

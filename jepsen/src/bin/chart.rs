@@ -159,12 +159,12 @@ fn run_pods(binary: &Path) -> Result<(), String> {
 /// restores a backup.
 fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String> {
     let began = Instant::now();
-    let done = |what: &str| eprintln!("{:5.1} s  {what}", began.elapsed().as_secs_f64());
+    let report_step = |what: &str| eprintln!("{:5.1} s  {what}", began.elapsed().as_secs_f64());
     kubernetes.create(secret("raft-kv-backup", "key", &BackupKey::generate().to_text()));
     let backup = json!({ "keySecret": "raft-kv-backup" });
     kubernetes.upgrade(chart, &json!({ "backup": backup }))?;
     await_members(kubernetes, 3)?;
-    done("three members have formed a cluster");
+    report_step("three members have formed a cluster");
 
     let token =
         kubernetes.exec("raft-kv-0", &["token", "create", "client", "--expires", "never"])?;
@@ -172,7 +172,7 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
     let manifests = chart.render(&json!({}), &[], &read_manifests()?)?;
     kubernetes.run_pod("myapp", find(&manifests, "Pod", Some("myapp"))?)?;
     let writer = Writer::start(&kubernetes.volume_path("myapp", "certificate").join("files"))?;
-    done("the application has a certificate and has written a key with etcdctl");
+    report_step("the application has a certificate and has written a key with etcdctl");
 
     let members = |count: u64| json!({ "replicaCount": count, "settings": { "log": "info" }, "backup": backup });
     let changes: [(&str, usize, Change<'_>); 6] = [
@@ -193,11 +193,11 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
         change(kubernetes)?;
         await_members(kubernetes, count)?;
         writer.await_progress()?;
-        done(what);
+        report_step(what);
     }
 
     kubernetes.check_sidecars("myapp")?;
-    done(&format!("none of {} acknowledged writes is lost", writer.check()?));
+    report_step(&format!("none of {} acknowledged writes is lost", writer.check()?));
     drop(writer);
 
     kubernetes.check_sidecars("raft-kv-backup")?;
@@ -206,11 +206,11 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
     let settings = json!({ "data-dir": "/var/lib/raft-kv/restored" });
     kubernetes.upgrade(chart, &json!({ "settings": settings, "backup": backup }))?;
     await_members(kubernetes, 3)?;
-    let found = kubernetes.exec("raft-kv-0", &["get", "greeting"])?.success()?;
-    if !found.contains("hello") {
-        return Err(format!("the restored cluster lacks the application's key: {found}"));
+    let greeting = kubernetes.exec("raft-kv-0", &["get", "greeting"])?.success()?;
+    if !greeting.contains("hello") {
+        return Err(format!("the restored cluster lacks the application's key: {greeting}"));
     }
-    done("the backup was restored as a cluster of three members");
+    report_step("the backup was restored as a cluster of three members");
     Ok(())
 }
 
@@ -261,9 +261,9 @@ impl Writer {
     fn check(&self) -> Result<usize, String> {
         let keys = self.acknowledged.lock().clone();
         let found = self.runtime.block_on(self.client.get_prefix("key-"));
-        let found = found.map_err(|error| error.to_string())?;
-        let found: BTreeSet<&[u8]> = found.iter().map(|pair| pair.key.as_ref()).collect();
-        match keys.iter().find(|key| !found.contains(key.as_bytes())) {
+        let response = found.map_err(|error| error.to_string())?;
+        let response: BTreeSet<&[u8]> = response.iter().map(|pair| pair.key.as_ref()).collect();
+        match keys.iter().find(|key| !response.contains(key.as_bytes())) {
             Some(key) => Err(format!("the acknowledged {key} is lost")),
             None => Ok(keys.len()),
         }

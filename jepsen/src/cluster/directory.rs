@@ -51,16 +51,16 @@ impl MemberDirectory {
     }
 
     /// A `raft-kv` command that prints JSON, and runs in [`dir`](Self::dir).
-    pub fn command(&self, words: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(words).arg("--json").current_dir(&self.dir);
+        command.args(args).arg("--json").current_dir(&self.dir);
         command
     }
 
     /// Like [`command`](Self::command), for a client that prefers the member `first`.
-    pub fn client_command(&self, words: &[&str], first: usize) -> Command {
+    pub fn client_command(&self, args: &[&str], first: usize) -> Command {
         let endpoints = self.endpoints(&self.all_from(first)).join(",");
-        let mut command = self.command(words);
+        let mut command = self.command(args);
         command.args(["--endpoints", &endpoints, "--cert-dir"]).arg(self.client_files());
         command
     }
@@ -157,7 +157,8 @@ mod tests {
         directory.set_id(1, "");
         assert_eq!(clone.find(NodeId(2)), None);
         directory.set_id(1, &NodeId(3).to_string());
-        assert_eq!((clone.find(NodeId(3)), clone.name(1)), (Some(1), "n2"));
+        assert_eq!(clone.find(NodeId(3)), Some(1));
+        assert_eq!(clone.name(1), "n2");
         // A temporary member is not listed.
         directory.set_id(2, "4");
         assert_eq!(clone.all_from(1), [1, 0]);

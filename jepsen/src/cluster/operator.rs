@@ -10,15 +10,15 @@ use test_kit::{CommandOutput, Process, run_until_done, string_field};
 use super::{Cluster, TOKEN};
 
 /// Time limit of a command. It is long because some wait for a whole cluster under faults.
-const COMMAND_LIMIT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Cluster {
     /// Runs a `raft-kv` command in a member's namespace, without its data directory.
     ///
     /// # Errors
     /// The command failed.
-    pub fn run_standalone(&self, index: usize, words: &[&str]) -> Result<String, CommandOutput> {
-        finished(&self.command(index, &self.binary, words)).success()
+    pub fn run_standalone(&self, index: usize, args: &[&str]) -> Result<String, CommandOutput> {
+        finished(&self.command(index, &self.binary, args)).success()
     }
 
     /// Like [`run_standalone`](Self::run_standalone), with a join token.
@@ -28,10 +28,10 @@ impl Cluster {
     pub fn run_with_token(
         &self,
         index: usize,
-        words: &[&str],
+        args: &[&str],
         token: &str,
     ) -> Result<String, CommandOutput> {
-        finished(self.command(index, &self.binary, words).env(TOKEN, token)).success()
+        finished(self.command(index, &self.binary, args).env(TOKEN, token)).success()
     }
 
     /// Runs a command with a member's data directory, and returns its JSON output. The command is
@@ -39,8 +39,8 @@ impl Cluster {
     ///
     /// # Errors
     /// The command failed.
-    pub fn run_json(&self, index: usize, words: &[&str]) -> Result<Value, CommandOutput> {
-        let mut command = self.command(index, &self.binary, words);
+    pub fn run_json(&self, index: usize, args: &[&str]) -> Result<Value, CommandOutput> {
+        let mut command = self.command(index, &self.binary, args);
         command.arg("--json").arg("--data-dir").arg(&self.members[index].data_dir);
         run_until_done(|| finished(&command)).result()
     }
@@ -49,8 +49,8 @@ impl Cluster {
     ///
     /// # Errors
     /// No member runs, or the command failed.
-    pub fn run_on_any(&self, words: &[&str]) -> Result<Value, String> {
-        Ok(self.run_json(self.running_except(&[])?, words)?)
+    pub fn run_on_any(&self, args: &[&str]) -> Result<Value, String> {
+        Ok(self.run_json(self.running_except(&[])?, args)?)
     }
 
     /// Starts a `raft-kv` command in a member's namespace without waiting for it to finish.
@@ -61,9 +61,9 @@ impl Cluster {
         &self,
         index: usize,
         data: &Path,
-        words: &[&str],
+        args: &[&str],
     ) -> Result<Process, String> {
-        Process::start(self.command(index, &self.binary, words).arg("--data-dir").arg(data))
+        Process::start(self.command(index, &self.binary, args).arg("--data-dir").arg(data))
     }
 
     /// Turns autolock on or off. While it is on, members started from here get the unlock key.
@@ -71,8 +71,8 @@ impl Cluster {
     /// # Errors
     /// The command failed.
     pub fn set_autolock(&mut self, index: usize, on: bool) -> Result<(), String> {
-        let answer = self.run_json(index, &["autolock", if on { "on" } else { "off" }])?;
-        self.unlock_key = if on { Some(string_field(&answer, "unlock_key")?) } else { None };
+        let response = self.run_json(index, &["autolock", if on { "on" } else { "off" }])?;
+        self.unlock_key = if on { Some(string_field(&response, "unlock_key")?) } else { None };
         Ok(())
     }
 
@@ -87,6 +87,6 @@ impl Cluster {
 
 /// Runs a command to completion. A command that could not be run has no exit code.
 fn finished(command: &Command) -> CommandOutput {
-    let ended = Process::start(command).and_then(|process| process.finish_within(COMMAND_LIMIT));
-    ended.unwrap_or_else(CommandOutput::not_run)
+    let output = Process::start(command).and_then(|process| process.finish_within(COMMAND_TIMEOUT));
+    output.unwrap_or_else(CommandOutput::not_run)
 }

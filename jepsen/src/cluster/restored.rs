@@ -17,7 +17,7 @@ use crate::history::text_of;
 
 /// The time within which the restored leases must expire. Nobody renews them, and none has a TTL of
 /// more than a few seconds.
-const EXPIRY_LIMIT: Duration = Duration::from_secs(30);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A running member that was restored from a backup or an archive. Dropping it kills the member.
@@ -94,7 +94,7 @@ impl RestoredCluster {
         loop {
             let leased = read(&client, 0).await?.into_iter().filter(|kv| kv.lease != 0);
             let outliving: Vec<String> = leased.map(|kv| text_of(&kv.key)).collect();
-            if outliving.is_empty() || began.elapsed() > EXPIRY_LIMIT {
+            if outliving.is_empty() || began.elapsed() > EXPIRY_TIMEOUT {
                 return Ok(RestoreDetail { keys, outliving, archive: None });
             }
             sleep(PAUSE).await;
@@ -103,8 +103,11 @@ impl RestoredCluster {
 }
 
 async fn read(client: &Client, revision: i64) -> Result<Vec<KeyValue>, String> {
-    let found = client.range(RangeRequest { revision, ..RangeRequest::new(KeyRange::all()) }).await;
-    found.map(|(_, found)| found.kvs).map_err(|error| format!("the restored cluster: {error}"))
+    let response =
+        client.range(RangeRequest { revision, ..RangeRequest::new(KeyRange::all()) }).await;
+    response
+        .map(|(_, response)| response.kvs)
+        .map_err(|error| format!("the restored cluster: {error}"))
 }
 
 fn row(kv: &KeyValue) -> RestoredKey {

@@ -49,14 +49,14 @@ impl Kubernetes {
         // Changing the user clears the parent-death signal, so it has to be set again.
         command.args(["--pdeathsig", "KILL", "--"]);
 
-        let mut words = list(&container["command"]).chain(list(&container["args"]));
+        let mut args = list(&container["command"]).chain(list(&container["args"]));
         let program = if container["command"].is_null() {
             "raft-kv"
         } else {
-            words.next().map_or(Ok(""), text)?
+            args.next().map_or(Ok(""), text)?
         };
         command.arg(self.dir.join(program));
-        for word in words {
+        for word in args {
             command.arg(resolve(text(word)?, &variables, &volumes));
         }
 

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::requests::Requests;
 
 /// How long a watcher that is behind may go without receiving an event.
-const SILENCE: Duration = Duration::from_secs(20);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How a watcher is connected.
@@ -67,13 +67,13 @@ impl Mirror {
 
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let ended = match protocol {
+            let result = match protocol {
                 Protocol::Etcd { prev_kv } => {
                     follow_etcd(&requests, prefix, prev_kv, &shared).await
                 }
                 Protocol::Quic => follow_quic(&requests, prefix, &shared).await,
             };
-            let why = ended.err().unwrap_or_default();
+            let why = result.err().unwrap_or_default();
             shared.lock().fault.get_or_insert(format!("the watch has ended: {why}"));
         });
         Self { protocol, prefix, seen, _task: task }
@@ -100,7 +100,7 @@ impl Mirror {
             }
             match self.differs_from(&stored) {
                 Ok(false) => return Ok(None),
-                Ok(true) if last_event.1.elapsed() < SILENCE => sleep(POLL_INTERVAL).await,
+                Ok(true) if last_event.1.elapsed() < EVENT_TIMEOUT => sleep(POLL_INTERVAL).await,
                 Ok(true) => break "its keys differ from those of the store".to_owned(),
                 Err(fault) => break fault,
             }

@@ -237,14 +237,14 @@ impl Run {
     }
 
     fn note_peaks(&mut self, step: &'static str) -> Result<(), String> {
-        let mut shown = String::new();
+        let mut text = String::new();
         for member in self.cluster.members() {
             let Some(pid) = member.pid() else { continue };
             let bytes = take_peak(pid)?;
-            shown += &format!("  {} {:3} MiB", member.name, bytes >> 20);
+            text += &format!("  {} {:3} MiB", member.name, bytes >> 20);
             self.peaks.push(Peak { step, member: member.name.clone(), bytes });
         }
-        eprintln!("jepsen: {:5.1} s  {step:40}{shown}", self.began.elapsed().as_secs_f64());
+        eprintln!("jepsen: {:5.1} s  {step:40}{text}", self.began.elapsed().as_secs_f64());
         Ok(())
     }
 

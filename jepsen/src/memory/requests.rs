@@ -229,7 +229,7 @@ impl Requests {
             creates.send(create(number)).map_err(text)?;
             match responses.message().await.map_err(message)? {
                 Some(response) if !response.canceled => {}
-                Some(refused) if refused.cancel_reason.contains("`memory`") => return Ok(()),
+                Some(error) if error.cancel_reason.contains("`memory`") => return Ok(()),
                 last => return Err(format!("the last response was {last:?}")),
             }
         }

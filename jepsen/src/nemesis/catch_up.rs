@@ -50,7 +50,7 @@ fn catch_up(context: &mut FaultContext, behind: usize) -> Result<(), String> {
     network.set_conditions_of(behind, slow, seed)?;
     let sent_before = network.bytes_sent_to(behind);
 
-    context.cluster.start_again(behind)?;
+    context.cluster.begin_restart(behind)?;
     stopped.iter().try_for_each(|index| context.cluster.stop(*index))?;
     context.await_serving(via)?;
 

@@ -11,7 +11,7 @@ use crate::history::{Event, Kind};
 use crate::workload::RunState;
 
 /// Time within which a restarted member must serve.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(40);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Everything that a fault can act on.
@@ -37,12 +37,13 @@ impl FaultContext<'_> {
         let invoke = Event { process: self.state.process(), ..invoke };
         self.state.recorder.record(invoke.clone());
         let mut end = Event { kind: Kind::Ok, ..invoke };
-        let done = act(self.cluster, &mut end);
-        if let Err(why) = &done {
-            (end.kind, end.error) = (Kind::Info, Some(why.clone()));
+        let result = act(self.cluster, &mut end);
+        if let Err(why) = &result {
+            end.kind = Kind::Info;
+            end.error = Some(why.clone());
         }
         self.state.recorder.record(end);
-        done
+        result
     }
 
     /// Blocks on a future. Faults are injected on a thread that may block.
@@ -53,7 +54,7 @@ impl FaultContext<'_> {
     /// Waits until every member serves: see [`await_serving`](Self::await_serving).
     ///
     /// # Errors
-    /// One of them took longer than `CATCH_UP_LIMIT`.
+    /// One of them took longer than `CATCH_UP_TIMEOUT`.
     pub fn await_all_serving(&self) -> Result<(), String> {
         (0..self.state.directory.len()).try_for_each(|index| self.await_serving(index))
     }
@@ -62,7 +63,7 @@ impl FaultContext<'_> {
     /// the log, but creates no revision that the history would lack.
     ///
     /// # Errors
-    /// It took longer than `CATCH_UP_LIMIT`.
+    /// It took longer than `CATCH_UP_TIMEOUT`.
     pub fn await_serving(&self, index: usize) -> Result<(), String> {
         let directory = &self.state.directory;
         let served = async {
@@ -77,7 +78,8 @@ impl FaultContext<'_> {
             }
         };
 
-        let late = |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
-        self.block_on(async { timeout(CATCH_UP_LIMIT, served).await }).map_err(late)
+        let late =
+            |_| format!("{} does not serve after {CATCH_UP_TIMEOUT:?}", directory.name(index));
+        self.block_on(async { timeout(CATCH_UP_TIMEOUT, served).await }).map_err(late)
     }
 }

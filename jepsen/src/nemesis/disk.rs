@@ -11,7 +11,7 @@ use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 
 /// Time within which a member under load has written something and noticed the fault.
-const NOTICE_LIMIT: Duration = Duration::from_secs(30);
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Writes per second on a slow disk.
 const SLOW: u32 = 60;
 
@@ -70,7 +70,7 @@ fn free_space(context: &mut FaultContext, index: usize) -> Result<(), String> {
 
 /// Waits until the member has exited, repairs its disk and restarts it.
 fn replace(context: &mut FaultContext, index: usize) -> Result<(), String> {
-    context.cluster.await_disk_failed(index, NOTICE_LIMIT)?;
+    context.cluster.await_disk_failed(index, NOTICE_TIMEOUT)?;
     context.cluster.restore_power(&[index])
 }
 
@@ -78,5 +78,5 @@ fn replace(context: &mut FaultContext, index: usize) -> Result<(), String> {
 fn fail_sync(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let pid = context.cluster.members()[index].pid().ok_or("the member is not running")?;
     let _tracer = inject_into_syncs(pid, "error=EIO")?;
-    context.cluster.await_disk_failed(index, NOTICE_LIMIT)
+    context.cluster.await_disk_failed(index, NOTICE_TIMEOUT)
 }

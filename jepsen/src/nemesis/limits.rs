@@ -59,8 +59,8 @@ fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> 
     allow_files(context, index, Some(1))?;
     let (file, data) =
         (context.cluster.dir().join("no-files.rkb"), &context.cluster.members()[index].data_dir);
-    let words = ["backup", "create", &file.display().to_string(), "--force"];
-    let asking = context.cluster.spawn_command(index, data, &words)?;
+    let args = ["backup", "create", &file.display().to_string(), "--force"];
+    let asking = context.cluster.spawn_command(index, data, &args)?;
     std::thread::sleep(FELT);
     drop(asking);
 

@@ -54,7 +54,7 @@ pub(super) const FAULTS: &[Fault] = &[
 /// Number of compactions.
 const TIMES: usize = 5;
 /// Time within which the other members truncate their logs, and within which a snapshot arrives.
-const LIMIT: Duration = Duration::from_secs(180);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 
 fn compact(context: &mut FaultContext) -> Result<(), String> {
@@ -92,13 +92,13 @@ fn back_up(context: &mut FaultContext) -> Result<(), String> {
     context.record_action(Event::new(Function::Backup), |cluster, end| {
         let via = cluster.running_except(&[])?;
 
-        let made = cluster.run_json(via, &["backup", "create", &file, "--force"])?;
+        let created = cluster.run_json(via, &["backup", "create", &file, "--force"])?;
         let verified = cluster.run_standalone(via, &["backup", "verify", &file, "--json"])?;
         let verified: Value = serde_json::from_str(&verified).map_err(|error| error.to_string())?;
 
-        end.revision = made["revision"].as_i64();
-        if end.revision.is_none() || verified["revision"] != made["revision"] {
-            return Err(format!("the backup {made} was verified as {verified}"));
+        end.revision = created["revision"].as_i64();
+        if end.revision.is_none() || verified["revision"] != created["revision"] {
+            return Err(format!("the backup {created} was verified as {verified}"));
         }
         Ok(())
     })
@@ -159,8 +159,8 @@ fn until(mut look: impl FnMut() -> Result<Result<(), String>, String>) -> Result
     loop {
         match look()? {
             Ok(()) => return Ok(()),
-            Err(missing) if began.elapsed() > LIMIT => {
-                return Err(format!("{missing}, after {LIMIT:?}"));
+            Err(missing) if began.elapsed() > STEP_TIMEOUT => {
+                return Err(format!("{missing}, after {STEP_TIMEOUT:?}"));
             }
             Err(_) => std::thread::sleep(PAUSE),
         }

@@ -105,7 +105,7 @@ fn remove_away(context: &mut FaultContext, index: usize) -> Result<(), String> {
 
 /// The member does not know that it was removed. It learns this from the others and exits.
 fn restart_removed(context: &mut FaultContext, index: usize) -> Result<(), String> {
-    context.cluster.start_again(index)?;
+    context.cluster.begin_restart(index)?;
     context.cluster.await_exit(index)?;
     join(context, index)
 }

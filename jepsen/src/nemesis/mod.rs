@@ -51,7 +51,7 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
 /// # Errors
 /// A name is unknown, or a fault needs more members or another build.
 pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault>, String> {
-    let found = |word| {
+    let parse_fault = |word| {
         let fault = find(word).ok_or_else(|| unknown(word))?;
         if !fault.fits(nodes) {
             return Err(format!("{word} needs more members (--nodes)"));
@@ -69,7 +69,7 @@ pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault
         "all" => Ok(all()
             .filter(|it| it.impact != Impact::Identity && it.fits(nodes) && !it.needs.other_build)
             .collect()),
-        _ => list.split(',').map(found).collect(),
+        _ => list.split(',').map(parse_fault).collect(),
     }
 }
 
@@ -79,8 +79,8 @@ pub fn find(name: &str) -> Option<&'static Fault> {
 }
 
 fn unknown(word: &str) -> String {
-    let known: Vec<&str> = all().map(|fault| fault.name).collect();
-    format!("unknown fault {word:?}; use all, none, or any of {}", known.join(", "))
+    let fault_names: Vec<&str> = all().map(|fault| fault.name).collect();
+    format!("unknown fault {word:?}; use all, none, or any of {}", fault_names.join(", "))
 }
 
 #[cfg(test)]

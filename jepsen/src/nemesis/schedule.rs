@@ -93,12 +93,14 @@ mod tests {
             let mut schedule = Schedule::new(&faults, ChaCha8Rng::seed_from_u64(seed));
             [round(&mut schedule), round(&mut schedule)]
         };
+
         let mut expect: Vec<&str> = faults.iter().map(|fault| fault.name).collect();
         expect.sort_unstable();
         for mut names in rounds(1) {
             names.sort_unstable();
             assert_eq!(names, expect);
         }
+
         assert_eq!(rounds(1), rounds(1));
         assert_ne!(rounds(1), rounds(2));
     }

@@ -56,7 +56,7 @@ pub(super) const FAULTS: &[Fault] = &[
 ];
 
 /// A rotation of the root that takes longer than this has failed.
-const LIMIT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long a client works before it is evicted.
 const WORK: Duration = Duration::from_millis(1000);
@@ -69,8 +69,8 @@ fn begin(context: &mut FaultContext, steps: &[&str]) -> Result<(), String> {
     for step in steps {
         // Clients that do not renew their certificates keep their access.
         let confirmed = (*step == "rotate").then_some("--yes");
-        let words: Vec<&str> = ["ca", *step, "--detach"].into_iter().chain(confirmed).collect();
-        context.cluster.run_on_any(&words)?;
+        let args: Vec<&str> = ["ca", *step, "--detach"].into_iter().chain(confirmed).collect();
+        context.cluster.run_on_any(&args)?;
     }
     Ok(())
 }
@@ -101,10 +101,10 @@ pub(super) fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
         if status["rotation"].is_null() {
             return Ok(());
         }
-        if began.elapsed() > LIMIT {
+        if began.elapsed() > STEP_TIMEOUT {
             let pending = &status["pending"];
             return Err(format!(
-                "the root has not settled after {LIMIT:?}; pending nodes: {pending}"
+                "the root has not settled after {STEP_TIMEOUT:?}; pending nodes: {pending}"
             ));
         }
         std::thread::sleep(PAUSE);
@@ -118,8 +118,9 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
     let (id, old) = (string_field(&made, "id")?, string_field(&made, "token")?);
     let new = string_field(&context.cluster.run_json(via, &["token", "rotate", &id])?, "token")?;
 
-    let made = context.cluster.run_json(via, &["token", "create", "manager"])?;
-    let (manager_id, old_manager) = (string_field(&made, "id")?, string_field(&made, "token")?);
+    let created = context.cluster.run_json(via, &["token", "create", "manager"])?;
+    let (manager_id, old_manager) =
+        (string_field(&created, "id")?, string_field(&created, "token")?);
     context.cluster.run_json(via, &["token", "rotate", &manager_id])?;
 
     let out_dir = context.cluster.dir().join("nobody");
@@ -150,7 +151,7 @@ fn try_token(
     out_dir: &Path,
     (id, token): (&str, &str),
     old: bool,
-    words: &[&str],
+    args: &[&str],
 ) -> Result<(), String> {
     let invoke = Event {
         f: Function::Token,
@@ -163,13 +164,14 @@ fn try_token(
     context.record_action(invoke, |cluster, end| {
         let _ = std::fs::remove_dir_all(out_dir);
         loop {
-            match cluster.run_with_token(cluster.running_except(&[])?, words, token) {
+            match cluster.run_with_token(cluster.running_except(&[])?, args, token) {
                 Ok(_) => return Ok(()),
                 Err(failure) if failure.code == Some(1) => {
-                    (end.kind, end.error) = (Kind::Fail, Some(failure.into()));
+                    end.kind = Kind::Fail;
+                    end.error = Some(failure.into());
                     return Ok(());
                 }
-                Err(failure) if began.elapsed() > LIMIT => return Err(failure.into()),
+                Err(failure) if began.elapsed() > STEP_TIMEOUT => return Err(failure.into()),
                 Err(_) => std::thread::sleep(PAUSE),
             }
         }
@@ -205,7 +207,7 @@ async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
         let event =
             Event { process: state.process(), ..Event::new(Function::Visit).with_value(name) };
         state.recorder.record(event.clone());
-        let done = async {
+        let attempt = async {
             if connection.is_none() {
                 turn += 1;
                 connection =
@@ -215,11 +217,11 @@ async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
             let connection = connection.clone().ok_or("no member answers")?.with_timeout(WORK);
             connection.put_with(request).await.map_err(|error| error.to_string())
         };
-        let done = tokio::time::timeout(WORK, done)
+        let result = tokio::time::timeout(WORK, attempt)
             .await
             .unwrap_or_else(|_| Err("no response".to_owned()));
 
-        let error = done.err();
+        let error = result.err();
         if error.is_some() {
             connection = None;
         }

@@ -45,13 +45,13 @@ async fn run(mut client: RecordingClient) {
             .collect();
 
         let invoke = Event { txn: steps.clone(), ..Event::new(Function::Txn) };
-        let answer = |end: &mut Event, steps| match steps {
+        let response = |end: &mut Event, steps| match steps {
             Some(steps) => end.txn = steps,
             // Another client changed the lists first, and nothing was written.
             None => end.kind = Kind::Fail,
         };
         let end = client
-            .operate(invoke, async |connection| execute(connection, steps).await, answer)
+            .operate(invoke, async |connection| execute(connection, steps).await, response)
             .await;
 
         let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= FULL);

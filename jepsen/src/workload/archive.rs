@@ -138,10 +138,10 @@ impl Administrator {
 
     fn start_archiver(&mut self) -> Result<Process, String> {
         let (member, directory) = (self.client.any_member(), &self.client.state().directory);
-        let words =
+        let args =
             [&["backup", "archive"], &ARCHIVE[..], &["--every", "1s", "--full-every", "20s"]]
                 .concat();
-        Process::start_in(directory.dir(), "archiver", &directory.client_command(&words, member))
+        Process::start_in(directory.dir(), "archiver", &directory.client_command(&args, member))
     }
 
     /// Returns whether `backup verify` says that the archive covers the revisions and the time of a
@@ -149,10 +149,10 @@ impl Administrator {
     fn has_time(&self, mark: &Mark) -> Result<bool, String> {
         let verify =
             self.client.state().directory.command(&[&["backup", "verify"], &ARCHIVE[..]].concat());
-        let found = block_in_place(|| test_kit::run(&verify, &[]))?.result()?;
+        let report = block_in_place(|| test_kit::run(&verify, &[]))?.result()?;
 
         let (from, to) = (Some(mark.between.0), mark.between.1);
-        let mut gaps = found["gaps"].as_array().into_iter().flatten();
+        let mut gaps = report["gaps"].as_array().into_iter().flatten();
         // The time of a full backup is rounded up, so it can be later than a mark with a higher
         // revision.
         let time = mark.time.map(|time| OffsetDateTime::from(time).unix_timestamp());
@@ -160,7 +160,9 @@ impl Administrator {
             gap["after"].as_i64() <= to
                 && (from <= gap["before"].as_i64() || time < gap["before_made"].as_i64())
         });
-        Ok(found["from_revision"].as_i64() < from && found["begins"].as_i64() <= time && !is_in_gap)
+        Ok(report["from_revision"].as_i64() < from
+            && report["begins"].as_i64() <= time
+            && !is_in_gap)
     }
 
     /// Returns whether all changes were made.
@@ -173,8 +175,8 @@ impl Administrator {
     /// The current revision and records.
     async fn records(&mut self) -> Option<(i64, Records)> {
         let operation = async |connection: Client| records::read(&connection).await;
-        let answer = |end: &mut Event, records| end.detail = Some(Detail::new(&records));
-        let end = self.client.operate(Event::new(Function::Records), operation, answer).await?;
+        let response = |end: &mut Event, records| end.detail = Some(Detail::new(&records));
+        let end = self.client.operate(Event::new(Function::Records), operation, response).await?;
         Some((end.revision?, end.detail().ok()?))
     }
 

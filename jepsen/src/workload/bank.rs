@@ -31,15 +31,15 @@ async fn run(mut client: RecordingClient) {
         client.think().await;
     }
 
-    let mut known = 0;
+    let mut last_revision = 0;
     while !client.is_over() {
         let end = if client.rng().random_bool(0.5) {
-            let revision = if client.rng().random_bool(0.2) { known } else { 0 };
+            let revision = if client.rng().random_bool(0.2) { last_revision } else { 0 };
             read(&mut client, revision).await
         } else {
             transfer(&mut client).await
         };
-        known = known.max(end.and_then(|end| end.revision).unwrap_or(0));
+        last_revision = last_revision.max(end.and_then(|end| end.revision).unwrap_or(0));
         client.think().await;
     }
 }
@@ -60,7 +60,7 @@ async fn set_balances(
     let request = Txn::new().when(compares).then(puts);
 
     let mut answered = false;
-    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
+    let reply = |end: &mut Event, response: raft_kv::TxnResponse| {
         answered = true;
         if !response.succeeded {
             // Another client was faster.
@@ -69,8 +69,7 @@ async fn set_balances(
     };
 
     let invoke = Event::new(Function::Transfer).with_detail(&balances);
-    let end =
-        client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
+    let end = client.operate(invoke, async |connection| connection.txn(request).await, reply).await;
     (end, answered)
 }
 
@@ -90,8 +89,8 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     let connection = client.connection().await?;
     let reads = [from, to].map(|number| TxnOp::get(account(number)));
     // This read is not recorded in the history; only the transfer is.
-    let seen = connection.txn(Txn::new().then(reads)).await.ok()?;
-    let accounts: Vec<KeyValue> = seen.1.responses.into_iter().filter_map(only).collect();
+    let response = connection.txn(Txn::new().then(reads)).await.ok()?;
+    let accounts: Vec<KeyValue> = response.1.responses.into_iter().filter_map(only).collect();
     let [giver, taker] = &accounts[..] else { return None };
 
     let part = (amount(giver) as f64 * part) as i64 + 1;
@@ -130,13 +129,13 @@ async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
         Err(Error::Rejected(Rejection::Compacted { .. })) => Ok((Header::default(), None)),
         Err(error) => Err(error),
     };
-    let answer = |end: &mut Event, response: Option<raft_kv::RangeResponse>| match response {
+    let reply = |end: &mut Event, response: Option<raft_kv::RangeResponse>| match response {
         Some(response) => {
-            let held: BTreeMap<String, i64> =
+            let balances: BTreeMap<String, i64> =
                 response.kvs.iter().map(|kv| (name(kv), amount(kv))).collect();
-            end.detail = Some(Detail::new(&held));
+            end.detail = Some(Detail::new(&balances));
         }
         None => end.kind = Kind::Fail,
     };
-    client.operate(invoke, operation, answer).await
+    client.operate(invoke, operation, reply).await
 }

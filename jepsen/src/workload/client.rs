@@ -267,7 +267,8 @@ impl RecordingClient {
                 end.error = Some(error.to_string());
                 if !matches!(error, Error::Rejected(_)) {
                     // The next operation connects again.
-                    (self.connection, self.channel) = (None, None);
+                    self.connection = None;
+                    self.channel = None;
                 }
             }
         }

@@ -77,7 +77,7 @@ const HOSTS: usize = 5;
 const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
 const REPLICAS: u64 = 6;
 /// Time limit of a deployment, and of every other wait.
-const LIMIT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the cluster must write nothing. Its slowest loop checks the alerts every 5 s.
 const QUIET: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -403,7 +403,8 @@ impl Fleet {
                 .ok()
                 .map(|(header, _)| header.revision);
             if now.is_none() || now != revision {
-                (revision, changed) = (now, Instant::now());
+                revision = now;
+                changed = Instant::now();
             }
 
             let directory = &self.run.directory;
@@ -432,7 +433,11 @@ impl Fleet {
         sleep(POLL_INTERVAL).await;
         self.read_hosts()?;
         self.hosts.iter_mut().chain(&mut self.managers).try_for_each(Process::check_running)?;
-        if began.elapsed() < LIMIT { Ok(()) } else { Err(format!("after {LIMIT:?}, {why}")) }
+        if began.elapsed() < STEP_TIMEOUT {
+            Ok(())
+        } else {
+            Err(format!("after {STEP_TIMEOUT:?}, {why}"))
+        }
     }
 
     fn read_hosts(&mut self) -> Result<(), String> {

@@ -82,8 +82,8 @@ async fn grant(client: &mut RecordingClient, lease: i64, ttl: i64) -> bool {
             connection.grant_lease_with(lease, Duration::from_secs(ttl.unsigned_abs())).await?;
         Ok((header, ttl.as_secs()))
     };
-    let answer = |end: &mut Event, ttl| end.detail = Some(Detail::new(&ttl));
-    client.operate(invoke, operation, answer).await.is_some()
+    let response = |end: &mut Event, ttl| end.detail = Some(Detail::new(&ttl));
+    client.operate(invoke, operation, response).await.is_some()
 }
 
 async fn attach(client: &mut RecordingClient, lease: i64, number: usize) {
@@ -102,13 +102,13 @@ async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
         Err(error) => Err(error),
     };
     let mut lives = true;
-    let answer = |end: &mut Event, ttl: i64| {
+    let response = |end: &mut Event, ttl: i64| {
         lives = ttl > 0;
         end.detail = Some(Detail::new(&ttl));
         // This revision may be older than the renewal, so it says nothing about the order.
         end.revision = None;
     };
-    client.operate(event(Function::KeepAlive, lease), operation, answer).await;
+    client.operate(event(Function::KeepAlive, lease), operation, response).await;
     lives
 }
 
@@ -116,12 +116,12 @@ async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
 async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) -> Option<usize> {
     let request = RangeRequest::prefix(prefix.to_owned()).keys_only();
     let invoke = lease.map_or(Event::new(Function::Held), |lease| event(Function::Held, lease));
-    let answer = |end: &mut Event, response: raft_kv::RangeResponse| {
+    let reply = |end: &mut Event, response: raft_kv::RangeResponse| {
         end.elements =
             response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into()).collect();
     };
     let end =
-        client.operate(invoke, async |connection| connection.range(request).await, answer).await?;
+        client.operate(invoke, async |connection| connection.range(request).await, reply).await?;
     Some(end.elements.len())
 }
 

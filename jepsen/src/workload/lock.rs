@@ -124,6 +124,6 @@ async fn write(client: &mut RecordingClient, of: &Workload, token: i64, count: u
 
 /// Runs a transaction and records whether it succeeded.
 async fn attempt(client: &mut RecordingClient, invoke: Event, request: Txn) -> Option<Event> {
-    let answer = |end: &mut Event, response: TxnResponse| end.swapped = Some(response.succeeded);
-    client.operate(invoke, async |connection| connection.txn(request).await, answer).await
+    let reply = |end: &mut Event, response: TxnResponse| end.swapped = Some(response.succeeded);
+    client.operate(invoke, async |connection| connection.txn(request).await, reply).await
 }

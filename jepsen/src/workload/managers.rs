@@ -72,8 +72,8 @@ async fn campaign(client: &mut RecordingClient, lease: i64) -> Option<u64> {
         let (header, _) = connection.range(RangeRequest::key(ELECTION)).await?;
         Ok((header, won.leader.unwrap_or_default().rev))
     };
-    let answer = |end: &mut Event, term| end.detail = Some(Detail::new(&term));
-    client.operate(Event::new(Function::Campaign), operation, answer).await?.detail().ok()
+    let response = |end: &mut Event, term| end.detail = Some(Detail::new(&term));
+    client.operate(Event::new(Function::Campaign), operation, response).await?.detail().ok()
 }
 
 /// Creates, updates or deletes an object. A rollback may change it at the same time.

@@ -39,7 +39,7 @@ async fn run(state: RunState) {
 
 async fn ask(state: &RunState, member: usize, key: Option<&str>) -> bool {
     let invoke = Event { f: Function::Members, key: key.map(SharedStr::from), ..Event::default() };
-    let answer = |end: &mut Event, members: Vec<Member>| {
+    let response = |end: &mut Event, members: Vec<Member>| {
         end.elements = members
             .iter()
             .map(|one| format!("{} {}", one.record.id, one.record.name).into())
@@ -48,7 +48,7 @@ async fn ask(state: &RunState, member: usize, key: Option<&str>) -> bool {
     };
     let mut client = state.client(member, true);
     client
-        .operate(invoke, async |connection: Client| connection.members().await, answer)
+        .operate(invoke, async |connection: Client| connection.members().await, response)
         .await
         .is_some()
 }

@@ -141,14 +141,14 @@ async fn change(client: &mut RecordingClient, steps: Vec<ChangeStep>) -> Option<
     });
     let request = Txn::new().then(ops);
     let invoke = Event::new(Function::Change).with_detail(&steps);
-    let answer = |end: &mut Event, response: TxnResponse| {
+    let reply = |end: &mut Event, response: TxnResponse| {
         let removed = response.responses.iter().map(|response| match response {
             TxnOpResponse::Delete(response) => response.deleted,
             _ => 0,
         });
         end.detail = Some(Detail::new(&(steps, removed.sum::<i64>())));
     };
-    client.operate(invoke, async |connection| connection.txn(request).await, answer).await
+    client.operate(invoke, async |connection| connection.txn(request).await, reply).await
 }
 
 async fn range(client: &mut RecordingClient, query: RangeQuery) -> Option<Event> {
@@ -164,14 +164,14 @@ async fn range(client: &mut RecordingClient, query: RangeQuery) -> Option<Event>
         }
         Err(error) => Err(error),
     };
-    let answer = |end: &mut Event, result: RangeResult| {
+    let reply = |end: &mut Event, result: RangeResult| {
         end.detail = Some(Detail::new(&(&query, &result)));
         if query.local {
             // A serializable read may be outdated, so its revision says nothing about the order.
             end.revision = None;
         }
     };
-    client.operate(invoke, operation, answer).await
+    client.operate(invoke, operation, reply).await
 }
 
 fn request(query: &RangeQuery) -> RangeRequest {

@@ -34,7 +34,8 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         let now = client.state().recorder.operations() / OPERATIONS_PER_GENERATION;
         if now != generation {
-            (generation, last) = (now, Default::default());
+            generation = now;
+            last = Default::default();
         }
 
         if generation > 0 && client.rng().random_bool(0.02) {
@@ -46,11 +47,11 @@ async fn run(mut client: RecordingClient) {
         }
 
         let number = client.rng().random_range(0..KEYS);
-        let known = last[number as usize].clone();
+        let last_value = last[number as usize].clone();
         let key = format!("r/{generation}/{number}");
         count += 1;
         let value = format!("{}-{count}", client.process());
-        let end = match (client.rng().random_range(0..4), known) {
+        let end = match (client.rng().random_range(0..4), last_value) {
             (0, _) => write(&mut client, key, value).await,
             (1, Some(expected)) => compare_and_set(&mut client, key, expected, value).await,
             _ => read(&mut client, key).await,
@@ -90,13 +91,13 @@ async fn compare_and_set(
         ..Event::new(Function::Cas).with_key(key).with_value(value)
     };
     let operation = async |connection: raft_kv::Client| connection.txn(request).await;
-    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
+    let reply = |end: &mut Event, response: raft_kv::TxnResponse| {
         end.swapped = Some(response.succeeded);
         if let Some(TxnOpResponse::Range(range)) = response.responses.first() {
             found(end, range.kvs.first());
         }
     };
-    client.operate(invoke, operation, answer).await
+    client.operate(invoke, operation, reply).await
 }
 
 fn found(end: &mut Event, kv: Option<&KeyValue>) {

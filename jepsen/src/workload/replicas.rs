@@ -61,7 +61,7 @@ async fn ask(state: &RunState, member: usize, revision: i64, key: Option<&str>) 
     let invoke = Event { f: Function::Hash, key: key.map(SharedStr::from), ..Event::default() };
     let operation =
         async |connection: Client| Ok((Header::default(), connection.hash_kv(revision).await?.1));
-    let answer = |end: &mut Event, hash: StateHash| {
+    let response = |end: &mut Event, hash: StateHash| {
         end.value = Some(format!("{:08x}", hash.hash).into());
         end.detail = Some(Detail::new(&(hash.revision, hash.compacted)));
     };
@@ -70,7 +70,7 @@ async fn ask(state: &RunState, member: usize, revision: i64, key: Option<&str>) 
     if key == Some(END) {
         client = client.with_timeout(LONGEST);
     }
-    client.operate(invoke, operation, answer).await.is_some()
+    client.operate(invoke, operation, response).await.is_some()
 }
 
 async fn final_requests(state: RunState, limit: Duration) -> Result<(), String> {

@@ -65,7 +65,7 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let point = format!("jepsen-{}-{count}", client.process());
-        let made = create_point(&mut client, &point).await;
+        let created = create_point(&mut client, &point).await;
 
         for write in 0..client.rng().random_range(1..WRITES) {
             if client.is_over() {
@@ -79,7 +79,7 @@ async fn run(mut client: RecordingClient) {
             }
         }
 
-        if !made {
+        if !created {
             continue;
         }
 
@@ -98,7 +98,7 @@ async fn run_on_all(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let point = format!("jepsen-all-{count}");
-        let made = create_point(&mut client, &point).await;
+        let created = create_point(&mut client, &point).await;
 
         for _ in 0..UNDOS {
             sleep(PAUSE).await;
@@ -107,7 +107,7 @@ async fn run_on_all(mut client: RecordingClient) {
             undo(&mut client, revision, "").await;
         }
 
-        if made {
+        if created {
             roll_back(&mut client, &point, "").await;
             remove(&mut client, &point).await;
         }
@@ -148,9 +148,11 @@ fn detail(to: i64, events: u64) -> Option<Detail> {
 
 async fn undo(client: &mut RecordingClient, revision: i64, prefix: &'static str) {
     let request = UndoRequest::new(revision).range(KeyRange::prefix(prefix));
-    let answer = |end: &mut Event, keys| end.detail = detail(revision - 1, keys);
+    let response = |end: &mut Event, keys| end.detail = detail(revision - 1, keys);
     let invoke = Event::new(Function::Undo).with_key(prefix);
-    client.operate(invoke, async |connection: Client| connection.undo(request).await, answer).await;
+    client
+        .operate(invoke, async |connection: Client| connection.undo(request).await, response)
+        .await;
 }
 
 /// Rolls back to `point`, and returns the rollback point that undoes this rollback.
@@ -168,10 +170,11 @@ async fn roll_back(
         );
         done.await.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
     };
-    let answer = |end: &mut Event, done: raft_kv::history::RollbackResult| {
-        (end.revision, end.detail) = (Some(done.revision), detail(done.to, done.events));
+    let response = |end: &mut Event, done: raft_kv::history::RollbackResult| {
+        end.revision = Some(done.revision);
+        end.detail = detail(done.to, done.events);
         before = done.undo;
     };
-    client.operate(invoke, operation, answer).await;
+    client.operate(invoke, operation, response).await;
     before
 }

@@ -47,8 +47,8 @@ async fn read_everywhere(state: RunState, limit: Duration) -> Result<(), String>
 }
 
 async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error> {
-    let whole = KeyRange::prefix(ELEMENT);
-    let mut request = RangeRequest::new(whole.clone()).limit(PAGE).keys_only();
+    let all_elements = KeyRange::prefix(ELEMENT);
+    let mut request = RangeRequest::new(all_elements.clone()).limit(PAGE).keys_only();
     let mut elements = Vec::new();
     let mut first = None;
     loop {
@@ -64,7 +64,7 @@ async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error>
 
         let mut next = last.key.to_vec();
         next.push(0);
-        request.range = KeyRange::span(next, whole.end.clone());
+        request.range = KeyRange::span(next, all_elements.end.clone());
         request.revision = at.revision;
     }
 }

@@ -144,11 +144,11 @@ async fn report(
     let invoke = Event::new(Function::Report).with_key(id).with_value(worker.id.to_string());
     let operation = async |_| Ok((Header::default(), worker.report(id, state).await?));
     let mut is_taken = false;
-    let answer = |end: &mut Event, taken: bool| {
+    let response = |end: &mut Event, taken: bool| {
         is_taken = taken;
         end.detail = Some(Detail::new(&(number(state), taken)));
     };
-    client.operate(invoke.with_detail(&(number(state), false)), operation, answer).await;
+    client.operate(invoke.with_detail(&(number(state), false)), operation, response).await;
     is_taken
 }
 
@@ -156,11 +156,11 @@ async fn look(client: &mut RecordingClient, id: &str) {
     let operation = async |connection: Client| {
         Ok((Header::default(), orchestrator(connection).task(id).await?))
     };
-    let answer = |end: &mut Event, task: Option<Task>| {
+    let response = |end: &mut Event, task: Option<Task>| {
         end.value = task.as_ref().and_then(|task| Some(task.node?.to_string().into()));
         end.detail = task.map(|task| Detail::new(&number(task.status.state)));
     };
-    client.operate(Event::new(Function::Look).with_key(id), operation, answer).await;
+    client.operate(Event::new(Function::Look).with_key(id), operation, response).await;
 }
 
 async fn finish(state: RunState, limit: Duration) -> Result<(), String> {
@@ -176,7 +176,7 @@ async fn list(mut client: RecordingClient) -> bool {
         let listed = orchestrator(connection).tasks(TaskBy::All, Page::all()).await?;
         Ok((Header::default(), listed.items))
     };
-    let answer = |end: &mut Event, tasks: Vec<Task>| {
+    let response = |end: &mut Event, tasks: Vec<Task>| {
         let node = |task: &Task| task.node.map_or(String::new(), |node| node.to_string());
         let all: BTreeMap<&str, (String, usize)> = tasks
             .iter()
@@ -184,5 +184,5 @@ async fn list(mut client: RecordingClient) -> bool {
             .collect();
         end.detail = Some(Detail::new(&all));
     };
-    client.operate(Event::new(Function::Tasks), operation, answer).await.is_some()
+    client.operate(Event::new(Function::Tasks), operation, response).await.is_some()
 }

@@ -23,7 +23,7 @@ pub static WORKLOAD: Workload = Workload {
 
 /// A watcher that receives nothing for this long restarts its watch, because its member may be
 /// suspended.
-const SILENCE: Duration = Duration::from_secs(2);
+const RESTART_IDLE_WATCH_AFTER: Duration = Duration::from_secs(2);
 /// The first revision that a key can have.
 const FIRST: i64 = 1;
 
@@ -54,7 +54,7 @@ impl Watcher {
     /// Runs one watch until it breaks, times out or is complete; returns the reason.
     async fn follow(&mut self, connection: &Client, event: &Event) -> String {
         let request = WatchRequest::new(KeyRange::all()).from_revision(self.next);
-        let connection = connection.clone().with_timeout(SILENCE);
+        let connection = connection.clone().with_timeout(RESTART_IDLE_WATCH_AFTER);
         let mut watch = match connection.watch(request).await {
             Ok(watch) => watch,
             Err(error) => return error.to_string(),
@@ -67,7 +67,7 @@ impl Watcher {
             if self.is_done() {
                 return "complete".to_owned();
             }
-            match timeout(SILENCE, watch.next()).await {
+            match timeout(RESTART_IDLE_WATCH_AFTER, watch.next()).await {
                 Ok(Ok(Some(WatchBatch::Changes(changes)))) => {
                     for change in parts.drain(..).chain(changes) {
                         self.next = change.revision + 1;
@@ -104,7 +104,7 @@ async fn run(mut watcher: Watcher) {
         let event =
             Event { process: watcher.process, f: Function::Watch, node, ..Event::default() };
 
-        let connected = timeout(SILENCE, directory.connect(&[member])).await;
+        let connected = timeout(RESTART_IDLE_WATCH_AFTER, directory.connect(&[member])).await;
         if let Ok(Ok(connection)) = connected {
             let recorder = watcher.state.recorder.clone();
             recorder.record(Event { revision: Some(watcher.next), ..event.clone() });

@@ -1,4 +1,4 @@
-//! Waits until a cluster has a leader, and until its new members can vote. Copies data directories.
+//! Waits until a cluster has a leader or its new members are voters, and copies data directories.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,8 +15,8 @@ const NOT_DONE: Option<i32> = Some(3);
 /// Repeats a command that was not carried out. A busy cluster may be without a leader for longer
 /// than the timeout of a command.
 pub fn run_until_done(mut attempt: impl FnMut() -> CommandOutput) -> CommandOutput {
-    let done = poll(LIMIT, || Some(attempt()).filter(|output| output.code != NOT_DONE));
-    done.unwrap_or_else(attempt)
+    let output = poll(LIMIT, || Some(attempt()).filter(|output| output.code != NOT_DONE));
+    output.unwrap_or_else(attempt)
 }
 
 /// Waits until the cluster has `count` members and all of them are voters. `list` returns the
@@ -31,7 +31,7 @@ pub fn await_voters(
     let mut last = Ok(Value::Null);
     let waited = wait_for("all members are voters", LIMIT, || {
         last = list();
-        let members = last.as_ref().ok().and_then(|answer| answer["members"].as_array());
+        let members = last.as_ref().ok().and_then(|response| response["members"].as_array());
         let votes = |member: &Value| member["role"] == "voter";
         let all = members.is_some_and(|all| all.len() == count && all.iter().all(votes));
         Ok(all.then_some(()))

@@ -1,6 +1,7 @@
-//! etcd, with which raft-kv is compared, and its tools `etcdctl` and `etcdutl`. All are built from
-//! Go's module proxy in the release that `jepsen/test-kit/etcd/go.mod` contains, once, into the
-//! build cache.
+//! Builds etcd, `etcdctl` and `etcdutl`, against which raft-kv is compared.
+//!
+//! The programs are built once, from Go's module proxy into the build cache. Their release is
+//! pinned in `jepsen/test-kit/etcd/go.mod`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -71,9 +72,11 @@ fn build() -> Result<PathBuf, String> {
     let built = all.join(etcd_release());
     let failed = |error: std::io::Error| format!("{}: {error}", all.display());
     fs::create_dir_all(&built).map_err(failed)?;
+
     // Other processes wait here until the first one has built the programs.
     let lock = File::create(all.join("lock")).map_err(failed)?;
     lock.lock().map_err(failed)?;
+
     for (program, package) in PROGRAMS.into_iter().filter(|(name, _)| !built.join(name).exists()) {
         let unfinished = all.join("unfinished");
         fs::create_dir_all(&unfinished).map_err(failed)?;

@@ -1,5 +1,5 @@
 //! Builds the Go programs that are tested against the server. Debian's Go is too old for current
-//! releases of etcd and Kubernetes, so a newer toolchain is downloaded with it.
+//! releases of etcd and Kubernetes, so it is used to download a newer toolchain.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,16 +11,16 @@ use crate::output::{CommandOutput, string_field};
 use crate::process::Process;
 
 /// The oldest release that compiles current releases of etcd and Kubernetes.
-const OLDEST: (u32, u32) = (1, 26);
+const MIN_GO_RELEASE: (u32, u32) = (1, 26);
 /// The version that is downloaded if the installed one is older.
-const DOWNLOAD: &str = "1.26.12";
+const FALLBACK_GO_VERSION: &str = "1.26.12";
 /// The time for a download or a build. The first build also compiles all dependencies.
-const BUILD_LIMIT: Duration = Duration::from_secs(30 * 60);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Completes a downloaded toolchain, as `go` itself does since version 1.21: modules contain
-/// neither executable files nor the file `go.mod` of other modules. The program `go` becomes
-/// executable last, which shows that all is complete.
-const COMPLETE: &str = r#"
+/// A script that finishes installing a downloaded toolchain, as `go` itself has done since version
+/// 1.21. It is needed because a module can contain neither executable files nor a nested `go.mod`.
+/// `bin/go` is made executable last, to mark the installation as complete.
+const FINISH_INSTALL_SCRIPT: &str = r#"
 set -e
 cd "$0"
 test ! -x bin/go || exit 0
@@ -31,27 +31,30 @@ chmod a+x bin/gofmt
 chmod a+x bin/go
 "#;
 
-/// Returns the program `go` of a toolchain that compiles current releases of etcd and Kubernetes:
-/// the installed one, or a newer one from Go's module proxy. That one is kept in the module cache.
+/// Returns a `go` program that can compile current releases of etcd and Kubernetes. If the
+/// installed toolchain is too old, a newer one is downloaded into Go's module cache.
 ///
 /// # Errors
 /// Go is not installed, or the newer toolchain can't be downloaded.
 pub fn go_toolchain() -> Result<PathBuf, String> {
     let installed = PathBuf::from("go");
-    let known = go(&installed, Path::new("/"), &["env", "GOVERSION", "GOARCH"])?.success()?;
+    let go_env = go(&installed, Path::new("/"), &["env", "GOVERSION", "GOARCH"])?.success()?;
     let (version, arch) =
-        known.trim().split_once('\n').ok_or_else(|| format!("go env: {known}"))?;
-    if release(version) >= Some(OLDEST) {
+        go_env.trim().split_once('\n').ok_or_else(|| format!("go env: {go_env}"))?;
+
+    if release(version) >= Some(MIN_GO_RELEASE) {
         return Ok(installed);
     }
-    let module = format!("golang.org/toolchain@v0.0.1-go{DOWNLOAD}.linux-{arch}");
-    let answer =
+
+    let module = format!("golang.org/toolchain@v0.0.1-go{FALLBACK_GO_VERSION}.linux-{arch}");
+    let download =
         go(&installed, Path::new("/"), &["mod", "download", "-json", &module])?.success()?;
-    let answer: Value =
-        serde_json::from_str(&answer).map_err(|error| format!("{module}: {error}"))?;
-    let dir = PathBuf::from(string_field(&answer, "Dir")?);
+    let download: Value =
+        serde_json::from_str(&download).map_err(|error| format!("{module}: {error}"))?;
+    let dir = PathBuf::from(string_field(&download, "Dir")?);
+
     let mut complete = Command::new("sh");
-    complete.args(["-c", COMPLETE]).arg(&dir);
+    complete.args(["-c", FINISH_INSTALL_SCRIPT]).arg(&dir);
     Process::start(&complete)?.finish()?.success()?;
     Ok(dir.join("bin/go"))
 }
@@ -72,15 +75,15 @@ pub fn build_go(module: &Path, package: &str, program: &Path) -> Result<(), Stri
 ///
 /// # Errors
 /// There is no toolchain, or the command fails.
-pub fn run_go(module: &Path, words: &[&str]) -> Result<String, String> {
-    Ok(go(&go_toolchain()?, module, words)?.success()?)
+pub fn run_go(module: &Path, args: &[&str]) -> Result<String, String> {
+    Ok(go(&go_toolchain()?, module, args)?.success()?)
 }
 
 /// Runs exactly this toolchain in `dir`, without a C compiler.
-fn go(program: &Path, dir: &Path, words: &[&str]) -> Result<CommandOutput, String> {
+fn go(program: &Path, dir: &Path, args: &[&str]) -> Result<CommandOutput, String> {
     let mut command = Command::new(program);
-    command.args(words).current_dir(dir).env("GOTOOLCHAIN", "local").env("CGO_ENABLED", "0");
-    Process::start(&command)?.finish_within(BUILD_LIMIT)
+    command.args(args).current_dir(dir).env("GOTOOLCHAIN", "local").env("CGO_ENABLED", "0");
+    Process::start(&command)?.finish_within(BUILD_TIMEOUT)
 }
 
 /// The release of a version such as `go1.26.8`.
@@ -97,7 +100,7 @@ mod tests {
     #[test]
     fn releases_are_compared_as_numbers() {
         let check = |version: &str, recent: bool| {
-            assert_eq!(release(version) >= Some(OLDEST), recent, "{version}")
+            assert_eq!(release(version) >= Some(MIN_GO_RELEASE), recent, "{version}")
         };
         check("go1.26.8", true);
         check("go1.26rc1", true);

@@ -1,6 +1,6 @@
-//! What all programs that start test clusters have in common: free ports, processes that never
-//! outlive their owner, waits with a limit, the results of commands, copies of data directories,
-//! and builds of Go programs, etcd among them.
+//! Utilities for every program that starts test clusters: free ports, processes that never outlive
+//! their owner, waits with a timeout, command output, copies of data directories, and builds of Go
+//! programs such as etcd.
 //!
 //! `cargo xtask` and the tests of every crate use it. It must therefore compile within seconds, and
 //! does not depend on any other crate of this repository.

@@ -9,11 +9,11 @@ use serde_json::Value;
 pub struct CommandOutput {
     /// The program and its first words, for messages.
     pub command: String,
-    /// The exit code; `None` if a signal has ended it.
+    /// The exit code, or `None` if the process was killed by a signal.
     pub code: Option<i32>,
-    /// What it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// Its messages.
+    /// Its standard error.
     pub stderr: String,
 }
 

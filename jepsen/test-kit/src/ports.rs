@@ -10,9 +10,11 @@ const PORTS: Range<u16> = 10_000..30_000;
 /// The number of ports that a process reserves at a time.
 const BLOCK: u16 = 20;
 
-/// Returns a free loopback address for UDP and TCP. The port is outside the system's range for
-/// outgoing connections, so that no client socket can take it before the member does. No other test
-/// gets it while this process runs, so that a member can restart on it.
+/// Returns a loopback address whose port is free for both UDP and TCP.
+///
+/// The port lies outside the ephemeral range, so no client socket can take it before the member
+/// binds it. It also stays reserved for as long as this process runs, so that a member can restart
+/// on it.
 ///
 /// # Errors
 /// No port is free.
@@ -31,9 +33,9 @@ pub fn free_addr() -> Result<SocketAddr, String> {
     }
 }
 
-/// Reserves a block of ports with a socket that has its name. The kernel frees the name when this
-/// process ends. Each process starts its search elsewhere, so that a block is seldom reused at
-/// once.
+/// Reserves a block of ports by binding an abstract Unix socket that is named after the block. The
+/// kernel frees the name when this process exits. Each process starts its search at a different
+/// block, so that a block is rarely reused immediately.
 fn reserve() -> Option<Range<u16>> {
     let blocks = PORTS.step_by(BLOCK.into());
     let (count, skipped) = (blocks.len(), std::process::id() as usize % blocks.len());

@@ -1,7 +1,7 @@
 //! Child processes whose output can be read at any time.
 //!
-//! Dropping a [`Process`] kills it, also during a panic. If this process is killed, the kernel
-//! kills its children. A child is only signalled through its handle, so its ID can't have been
+//! Dropping a [`Process`] kills it, even during a panic. If this process is killed, the kernel
+//! kills its children. A child is signalled only through its handle, so its ID cannot have been
 //! reused.
 
 use std::ffi::OsStr;
@@ -25,8 +25,8 @@ use crate::failure_logs;
 use crate::output::CommandOutput;
 use crate::wait::{LIMIT, interrupt, poll, wait_for};
 
-/// Children do not inherit variables that begin like this, because they configure `raft-kv`, `etcd`
-/// and `etcdctl`.
+/// Children do not inherit variables with these prefixes, because they would configure `raft-kv`,
+/// `etcd` or `etcdctl`.
 const SETTINGS: [&str; 2] = ["RAFT_KV_", "ETCD"];
 /// Lines of a log that are shown when its process fails.
 const LOG_TAIL: usize = 15;
@@ -36,9 +36,9 @@ const LOG_TAIL: usize = 15;
 pub struct Process {
     child: Child,
     name: String,
-    /// What it prints.
+    /// Its standard output.
     pub stdout: LineReader,
-    /// Its messages.
+    /// Its standard error.
     pub stderr: LineReader,
 }
 
@@ -97,6 +97,7 @@ impl Process {
         };
         let [out, log] =
             files().map_err(|error: io::Error| format!("{}: {error}", path("log").display()))?;
+
         let child = spawn(command, detached, Stdio::null(), out.0, log.0)?;
         Ok(Self::new(child, name.to_owned(), out.1, log.1))
     }
@@ -142,8 +143,8 @@ impl Process {
         send_signal(self.id(), signal)
     }
 
-    /// Sends SIGSTOP, and waits until all its threads have stopped. They go on for a while after the
-    /// signal alone.
+    /// Sends SIGSTOP, and waits until all threads have stopped, because they keep running for a
+    /// moment after the signal is sent.
     ///
     /// # Errors
     /// The process has exited.
@@ -156,14 +157,14 @@ impl Process {
         self.check_running()
     }
 
-    /// Kills it, if it has not exited, and waits for its end.
+    /// Kills the process if it is still running, and waits for it to exit.
     pub fn kill(&mut self) {
         // Both calls fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits until it exits by itself, also after an interrupt.
+    /// Waits for the process to exit. An interrupt does not cancel the wait.
     ///
     /// # Errors
     /// It is still running after `limit`.
@@ -173,14 +174,13 @@ impl Process {
             .ok_or_else(|| format!("{} is still running after {limit:?}{}", self.name, self.tail()))
     }
 
-    /// Waits until it exits by itself. Returns the output that was not read yet.
+    /// Waits for the process to exit, and returns the output that has not been read yet.
     ///
     /// # Errors
     /// It is still running after `limit`.
     pub fn finish_within(mut self, limit: Duration) -> Result<CommandOutput, String> {
-        let ended =
-            wait_for(&format!("the end of {}", self.name), limit, || Ok(self.exit_status()));
-        let status = ended.map_err(|why| why + &self.tail())?;
+        let exit = wait_for(&format!("the end of {}", self.name), limit, || Ok(self.exit_status()));
+        let status = exit.map_err(|why| why + &self.tail())?;
         let (stdout, stderr) = (self.stdout.rest(), self.stderr.rest());
         Ok(CommandOutput { command: self.name.clone(), code: status.code(), stdout, stderr })
     }
@@ -193,7 +193,7 @@ impl Process {
         self.finish_within(LIMIT)
     }
 
-    /// Sends SIGTERM and waits until it has exited, also after an interrupt.
+    /// Sends SIGTERM and waits for the process to exit. An interrupt does not cancel the wait.
     ///
     /// # Errors
     /// It is still running.
@@ -228,12 +228,12 @@ impl Process {
         what: &str,
         read: impl Fn(&mut Self) -> Option<String>,
     ) -> Result<String, String> {
-        let found = poll(LIMIT, || {
+        let result = poll(LIMIT, || {
             // Checked first, so that the last line of a process that exits is not missed.
             let running = self.check_running();
             read(self).map(Ok).or_else(|| running.err().map(Err)).or_else(interrupt)
         });
-        found.unwrap_or_else(|| {
+        result.unwrap_or_else(|| {
             Err(format!("no {what} of {} within {LIMIT:?}{}", self.name, self.tail()))
         })
     }
@@ -351,8 +351,8 @@ fn path_of(file: &File) -> PathBuf {
 /// The first words of a command, for messages.
 fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
-    let words = [program].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy);
-    words.take_while(|word| !word.starts_with("--")).collect::<Vec<_>>().join(" ")
+    let args = [program].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy);
+    args.take_while(|word| !word.starts_with("--")).collect::<Vec<_>>().join(" ")
 }
 
 /// Starts a copy of `command` in a process group of its own, so that Ctrl-C reaches only this
@@ -368,10 +368,12 @@ fn spawn(
     if !is_installed(program) {
         return Err(format!("{} is not installed", program.display()));
     }
+
     let mut copy = Command::new("setpriv");
     copy.args(["--pdeathsig", if detached { "clear" } else { "KILL" }, "--"]);
     copy.arg(program).args(command.get_args());
     command.get_current_dir().map(|dir| copy.current_dir(dir));
+
     for (name, _) in env::vars_os() {
         // A mutation is meant for all processes of a test.
         if name != "RAFT_KV_MUTATION"
@@ -386,12 +388,13 @@ fn spawn(
             None => copy.env_remove(name),
         };
     }
+
     copy.stdin(stdin).stdout(stdout).stderr(stderr).process_group(0);
     launch(copy).map_err(|error| format!("{}: {error}", shown(command)))
 }
 
-/// Starts a process from a thread that never ends. The kernel sends `--pdeathsig` at the end of the
-/// thread that has started the process.
+/// Starts a process from a thread that never exits. This is necessary because the kernel sends
+/// `--pdeathsig` when the thread that started the process exits.
 fn launch(command: Command) -> io::Result<Child> {
     type Launch = (Command, Sender<io::Result<Child>>);
     static LAUNCHER: LazyLock<Sender<Launch>> = LazyLock::new(|| {
@@ -403,6 +406,7 @@ fn launch(command: Command) -> io::Result<Child> {
         });
         sender
     });
+
     let (started, child) = channel();
     LAUNCHER.send((command, started)).expect("the thread never ends");
     child.recv().expect("the thread never ends")

@@ -16,6 +16,7 @@ pub fn inject_into_syncs(pid: u32, fault: &str) -> Result<Process, String> {
     command.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()]);
     command.args(["-e", "trace=fsync,fdatasync", "-e", &format!("inject=fsync,fdatasync:{fault}")]);
     let mut tracer = Process::start(&command)?;
+
     wait_for("strace traces the process", LIMIT, || {
         let status = fs::read_to_string(format!("/proc/{pid}/status"));
         // The fault may have ended the process already.

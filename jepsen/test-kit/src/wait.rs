@@ -9,13 +9,14 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 /// The time limit of a single step. It is long because a busy machine is slow.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// The pause between two looks is three times as long as a look takes, which often starts a
-/// process, but not outside these bounds.
+/// The bounds of the pause between two polls. Within them, the pause is three times as long as the
+/// last poll took, because a poll often starts a process.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// From now on Ctrl-C, SIGTERM and SIGHUP only end all waits, so that destructors still run.
+/// Makes Ctrl-C, SIGTERM and SIGHUP cancel all waits instead of killing this process, so that
+/// destructors still run.
 ///
 /// # Errors
 /// The signals can't be caught.
@@ -32,17 +33,17 @@ pub fn interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Calls `look` until it returns a value.
+/// Calls `check` until it returns a value.
 ///
 /// # Errors
-/// Those of `look`, an interrupt, or no value within `limit`.
+/// Fails if `check` fails, after an interrupt, or if there is no value within `limit`.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
-    mut look: impl FnMut() -> Result<Option<T>, String>,
+    mut check: impl FnMut() -> Result<Option<T>, String>,
 ) -> Result<T, String> {
-    let found = poll(limit, || look().transpose().or_else(interrupt));
-    found.unwrap_or_else(|| Err(format!("{what}: not within {limit:?}")))
+    let result = poll(limit, || check().transpose().or_else(interrupt));
+    result.unwrap_or_else(|| Err(format!("{what}: not within {limit:?}")))
 }
 
 /// The error that ends a wait after an interrupt.
@@ -50,15 +51,15 @@ pub(crate) fn interrupt<T>() -> Option<Result<T, String>> {
     interrupted().then(|| Err("interrupted".to_owned()))
 }
 
-/// Calls `look` until it returns a value, also after an interrupt.
-pub(crate) fn poll<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
+/// Calls `check` until it returns a value or `limit` has passed. Interrupts are ignored.
+pub(crate) fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let began = Instant::now();
     loop {
-        let looked = Instant::now();
-        let found = look();
-        if found.is_some() || began.elapsed() > limit {
-            return found;
+        let check_began = Instant::now();
+        let value = check();
+        if value.is_some() || began.elapsed() > limit {
+            return value;
         }
-        thread::sleep((3 * looked.elapsed()).clamp(PAUSE.0, PAUSE.1));
+        thread::sleep((3 * check_began.elapsed()).clamp(PAUSE.0, PAUSE.1));
     }
 }

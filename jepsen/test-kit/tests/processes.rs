@@ -25,10 +25,10 @@ fn is_running(pid: &Value) -> bool {
 #[test]
 fn results_and_failures_are_returned() {
     let check = |script: &str, expect: Result<Value, &str>| {
-        let got = run(&sh(script), b"3").unwrap().result().map_err(String::from);
+        let result = run(&sh(script), b"3").unwrap().result().map_err(String::from);
         match expect {
-            Ok(value) => assert_eq!(got, Ok(value)),
-            Err(part) => assert!(got.as_ref().unwrap_err().contains(part), "{got:?}"),
+            Ok(value) => assert_eq!(result, Ok(value)),
+            Err(part) => assert!(result.as_ref().unwrap_err().contains(part), "{result:?}"),
         }
     };
     check("echo step >&2; echo '{\"phase\": 1}'; cat", Ok(json!(3)));
@@ -103,6 +103,7 @@ fn children_end_with_a_killed_process() {
         eprintln!("child {}", child.next_json().unwrap());
         child.finish().unwrap();
     }
+
     let mut owner = Command::new(std::env::current_exe().unwrap());
     owner.args(["--exact", "children_end_with_a_killed_process", "--nocapture"]).env(OWNER, "1");
     let mut owner = Process::start(&owner).unwrap();
@@ -110,6 +111,7 @@ fn children_end_with_a_killed_process() {
     let child: Value = serde_json::from_str(line.split_once(' ').unwrap().1).unwrap();
     assert_eq!(child[1], "", "settings are not inherited");
     assert!(is_running(&child[0]));
+
     owner.kill();
     wait_for("the end of the child", Duration::from_secs(10), || {
         Ok((!is_running(&child[0])).then_some(()))
@@ -124,14 +126,15 @@ fn commands_are_repeated_until_they_are_done() {
         left -= 1;
         run(&sh(if left > 0 { "exit 3" } else { "exit 1" }), &[]).unwrap()
     });
-    assert_eq!((output.code, left), (Some(1), 0));
+    assert_eq!(output.code, Some(1));
+    assert_eq!(left, 0);
     let roles = [vec!["voter"], vec!["voter", "learner"], vec!["voter", "voter"]];
-    let mut answers = roles.iter().map(|roles| {
+    let mut responses = roles.iter().map(|roles| {
         let members: Vec<Value> = roles.iter().map(|role| json!({ "role": role })).collect();
         Ok(json!({ "members": members }))
     });
-    await_voters(2, || answers.next().unwrap()).unwrap();
-    assert!(answers.next().is_none());
+    await_voters(2, || responses.next().unwrap()).unwrap();
+    assert!(responses.next().is_none());
 }
 
 #[test]

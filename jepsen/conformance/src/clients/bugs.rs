@@ -1,6 +1,6 @@
-//! Correctness bugs that etcd had, as scenarios for real raft-kv members. Each is named after its
-//! issue. The table in `docs/src/reference/etcd-differences.md` lists the tests of the other bugs,
-//! which need no processes.
+//! Correctness bugs that etcd once had, reproduced as scenarios for real raft-kv members. Each
+//! scenario is named after its issue. For the other bugs, which need no processes, the table in
+//! `docs/src/reference/etcd-differences.md` lists the tests.
 
 use std::time::{Duration, Instant};
 
@@ -70,8 +70,8 @@ async fn commit(endpoint: &mut EndpointClient, txn: TxnRequest) -> Result<i64, S
     }
 }
 
-fn expect_error(answer: &ApiResponse, wanted: &str) -> Result<(), String> {
-    match answer {
+fn expect_error(response: &ApiResponse, wanted: &str) -> Result<(), String> {
+    match response {
         ApiResponse::Error { text, .. } if text.contains(wanted) => Ok(()),
         other => Err(format!("expected the error {wanted:?}, received: {other:?}")),
     }
@@ -87,7 +87,7 @@ impl BugScenarios {
         Ok(get(endpoint, "?").await?.header.map_or(0, |header| header.revision))
     }
 
-    /// Repeats a put until it succeeds, also if an earlier attempt may have been applied.
+    /// Retries a put until it succeeds, even if an earlier attempt may have been applied.
     async fn put_with_retry(
         endpoint: &mut EndpointClient,
         key: &str,
@@ -112,12 +112,12 @@ impl BugScenarios {
         let began = Instant::now();
         while began.elapsed() < RETRY_TIME {
             for member in 0..self.cluster.address.addrs.len() {
-                let answer = self
+                let response = self
                     .endpoint(member)
                     .await?
                     .send(&ApiRequest::Status(Default::default()), None)
                     .await;
-                if matches!(answer, ApiResponse::Status(status) if status.leader == 1) {
+                if matches!(response, ApiResponse::Status(status) if status.leader == 1) {
                     return Ok(member);
                 }
             }
@@ -131,9 +131,11 @@ impl BugScenarios {
         for n in 0..6 {
             Self::put_with_retry(&mut endpoint, "b18667", &n.to_string()).await?;
         }
+
         let before = Self::revision(&mut endpoint).await?;
         let compaction = CompactionRequest { revision: before - 2, physical: false };
         endpoint.send(&ApiRequest::Compact(compaction), None).await;
+
         let cases = [
             (before + 1, "required revision is a future revision"),
             (before - 4, "required revision has been compacted"),
@@ -146,6 +148,7 @@ impl BugScenarios {
                 expect_error(&endpoint.send(&ApiRequest::Txn(txn), None).await, text)?;
             }
         }
+
         for member in 0..3 {
             let after = Self::revision(&mut self.endpoint(member).await?).await?;
             if after != before {
@@ -171,10 +174,12 @@ impl BugScenarios {
                 Ok::<_, String>(revisions)
             }));
         }
+
         let mut all = Vec::new();
         for task in tasks {
             all.extend(task.await.map_err(|error| error.to_string())??);
         }
+
         all.sort_unstable();
         let expected: Vec<i64> = (before + 1..=before + 300).collect();
         if all == expected {
@@ -190,17 +195,19 @@ impl BugScenarios {
             let pair = txn(keys.iter().map(|key| put_op(key, "1")));
             let mut endpoint = self.endpoint(0).await?;
             let writer = tokio::spawn(async move {
-                let mut done = 0;
+                let mut completed = 0;
                 while commit(&mut endpoint, pair.clone()).await.is_ok() {
-                    done += 1;
+                    completed += 1;
                 }
-                done
+                completed
             });
+
             tokio::time::sleep(Duration::from_millis(150 + 90 * round)).await;
             // All members stop at once, so only what is on disk remains.
             (0..3).try_for_each(|member| self.cluster.cluster.kill(member))?;
-            let done: i64 = writer.await.map_err(|error| error.to_string())?;
+            let completed: i64 = writer.await.map_err(|error| error.to_string())?;
             self.cluster.cluster.restart(&[0, 1, 2])?;
+
             for member in 0..3 {
                 let mut endpoint = self.endpoint(member).await?;
                 let mut versions = Vec::new();
@@ -210,9 +217,10 @@ impl BugScenarios {
                     );
                 }
                 // The last transaction may have been applied without a response.
-                if versions[0] != versions[1] || !(done..=done + 1).contains(&versions[0]) {
+                if versions[0] != versions[1] || !(completed..=completed + 1).contains(&versions[0])
+                {
                     return Err(format!(
-                        "#13766: {done} transactions answered, versions {versions:?}"
+                        "#13766: {completed} transactions answered, versions {versions:?}"
                     ));
                 }
             }
@@ -227,6 +235,7 @@ impl BugScenarios {
                 let ops = (0..100).map(|key| put_op(&format!("b17780/{key}"), &n.to_string()));
                 endpoint.send(&ApiRequest::Txn(txn(ops)), None).await;
             }
+
             // The newest revision belongs to a deletion, as in the original bug.
             let deletion = DeleteRangeRequest {
                 key: "b17780/".into(),
@@ -235,6 +244,7 @@ impl BugScenarios {
             };
             endpoint.send(&ApiRequest::Delete(deletion), None).await;
             let before = Self::revision(&mut endpoint).await?;
+
             let compaction = tokio::spawn(async move {
                 let request =
                     ApiRequest::Compact(CompactionRequest { revision: before, physical: true });
@@ -242,15 +252,16 @@ impl BugScenarios {
             });
             tokio::time::sleep(Duration::from_millis(round * 4)).await;
             (0..3).try_for_each(|member| self.cluster.cluster.kill(member))?;
-            let answer = compaction.await.map_err(|error| error.to_string())?;
+            let response = compaction.await.map_err(|error| error.to_string())?;
             self.cluster.cluster.restart(&[0, 1, 2])?;
+
             for member in 0..3 {
                 let mut endpoint = self.endpoint(member).await?;
                 let after = Self::revision(&mut endpoint).await?;
                 if after != before {
                     return Err(format!("#17780: revision {before}, after the crash {after}"));
                 }
-                if matches!(answer, ApiResponse::Compact(_)) {
+                if matches!(response, ApiResponse::Compact(_)) {
                     let old = ApiRequest::Range(range("b17780/1", before - 1));
                     expect_error(
                         &endpoint.send(&old, None).await,
@@ -268,13 +279,15 @@ impl BugScenarios {
             let mut old = self.endpoint(leader).await?;
             Self::put_with_retry(&mut old, "b20418", "old").await?;
             let mut other = self.endpoint((leader + 1) % 3).await?;
+
             self.cluster.cluster.pause(leader)?;
-            // Sent to the paused leader, which responds after it resumes.
+            // Send a read to the paused leader, which responds after it resumes.
             let pending_read = tokio::spawn(async move { get(&mut old, "b20418").await });
             let value = format!("new {round}");
             let written = Self::put_with_retry(&mut other, "b20418", &value).await;
             self.cluster.cluster.resume(leader)?;
             written?;
+
             // That read began before the write, so both values are allowed. A read that begins now
             // must return the new value.
             if let Ok(range) = get(&mut self.endpoint(leader).await?, "b20418").await
@@ -296,23 +309,26 @@ impl BugScenarios {
         }
         let attach = PutRequest { key: "b15247".into(), lease: 15247, ..Default::default() };
         endpoint.send(&ApiRequest::Put(attach), None).await;
+
         self.cluster.cluster.pause(leader)?;
-        // Longer than the TTL of the lease as the paused leader sees it. The new leader renews the
+        // Keep the leader paused for longer than the lease's TTL, while the new leader renews the
         // lease.
         let began = Instant::now();
         let keep = ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]);
-        let mut kept = Ok(());
+        let mut outcome = Ok(());
         while began.elapsed() < Duration::from_secs(7) {
-            if let ApiResponse::KeepAlive(answers) = endpoint.send(&keep, None).await
-                && answers.first().is_some_and(|answer| answer.ttl == 0)
+            if let ApiResponse::KeepAlive(responses) = endpoint.send(&keep, None).await
+                && responses.first().is_some_and(|response| response.ttl == 0)
             {
-                kept = Err("#15247: the lease expired although it was renewed".to_owned());
+                outcome = Err("#15247: the lease expired although it was renewed".to_owned());
                 break;
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
+
         self.cluster.cluster.resume(leader)?;
-        kept?;
+        outcome?;
+
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(2) {
             endpoint.send(&keep, None).await;

@@ -14,7 +14,7 @@ use super::{ClientTestConfig, scripts_dir};
 const MODULE: &str = "go.etcd.io/etcd/tests/v3";
 /// The tests mostly wait.
 const AT_ONCE: usize = 3;
-const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The tests that can't pass, and what their output must contain.
 /// `etcd-differences.md` gives the reasons.
@@ -49,6 +49,7 @@ pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let names = test_kit::run(suite(temp_dir).arg("-test.list=^Test"), &[])?
         .success()?
         .replace(SKIPPED, "");
+
     let waiting = Mutex::new(names.lines());
     let next = || waiting.lock().expect("no thread panics").next();
     let work = || {
@@ -58,6 +59,7 @@ pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
         let threads = [(); AT_ONCE].map(|()| scope.spawn(work));
         threads.into_iter().flat_map(|thread| thread.join().expect("no thread panics")).collect()
     });
+
     if failures.is_empty() {
         Ok(names.lines().count() - EXCEPTIONS.len())
     } else {
@@ -81,6 +83,7 @@ fn prepare(binary: &Path, dir: &Path) -> Result<(), String> {
             &format!("{MODULE}/common"),
         ],
     )?;
+
     let sources = run_go(&module, &["list", "-m", "-f={{.Dir}}", MODULE])?;
     let etcdctl = test_kit::etcdctl()?;
     let link = || {
@@ -110,13 +113,13 @@ fn suite(dir: &Path) -> Command {
 fn check(dir: &Path, name: &str) -> Result<(), String> {
     let mut command = suite(dir);
     command.args(["-test.failfast", &format!("-test.run=^{name}$")]);
-    let ended = Process::start(&command)?.finish_within(TEST_LIMIT)?;
-    let has_passed = ended.code == Some(0);
+    let output = Process::start(&command)?.finish_within(TEST_TIMEOUT)?;
+    let has_passed = output.code == Some(0);
     eprintln!("{name}: {}", if has_passed { "passed" } else { "failed" });
     match EXCEPTIONS.iter().find(|(exception, _)| *exception == name) {
         None if has_passed => Ok(()),
         Some(_) if has_passed => Err(format!("{name} passes; remove it from the exceptions")),
-        Some((_, expected)) if ended.stdout.contains(expected) => Ok(()),
-        _ => Err(format!("{name}:\n{}{}", ended.stdout, ended.stderr)),
+        Some((_, expected)) if output.stdout.contains(expected) => Ok(()),
+        _ => Err(format!("{name}:\n{}{}", output.stdout, output.stderr)),
     }
 }

@@ -14,7 +14,7 @@ use super::ClientTestConfig;
 use crate::server::{Server, ServerAddress};
 
 /// The time that a command has to print its expected output.
-const ROW_LIMIT: Duration = Duration::from_secs(30);
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One command with its input and expected output.
 struct EtcdctlCommand {
@@ -24,12 +24,12 @@ struct EtcdctlCommand {
     fails: bool,
 }
 
-const fn ok(words: &'static str, expect: &'static [&'static str]) -> EtcdctlCommand {
-    EtcdctlCommand { words, stdin: "", expect, fails: false }
+const fn ok(args: &'static str, expect: &'static [&'static str]) -> EtcdctlCommand {
+    EtcdctlCommand { words: args, stdin: "", expect, fails: false }
 }
 
-const fn fails(words: &'static str, expect: &'static [&'static str]) -> EtcdctlCommand {
-    EtcdctlCommand { words, stdin: "", expect, fails: true }
+const fn fails(args: &'static str, expect: &'static [&'static str]) -> EtcdctlCommand {
+    EtcdctlCommand { words: args, stdin: "", expect, fails: true }
 }
 
 impl EtcdctlCommand {
@@ -133,7 +133,7 @@ const USERS: &[EtcdctlCommand] = &[
     ok("--user bob:pw put bob/x 1", &["OK"]),
     fails("--user bob:pw put k1 no", &["permission denied"]),
     fails("--user bob:pw user list", &["permission denied"]),
-    fails("--user bob:failures get k1", &["authentication failed, invalid user ID or password"]),
+    fails("--user bob:wrong get k1", &["authentication failed, invalid user ID or password"]),
     ok("--user root:pw user passwd bob --interactive=false", &["Password updated"]).input("new\n"),
     ok("--user bob:new get k1", &["k1\nv2"]),
     ok(
@@ -171,6 +171,7 @@ pub async fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let (address, dir) = (server.address(), dir.path());
     let mut session = Session { address, dir, lease: String::new(), failures: vec![], rows: 0 };
+
     session.rows(KEYS);
     session.rows(LEASES);
     session.run_streaming_commands();
@@ -180,6 +181,7 @@ pub async fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     if matches!(server, Server::RaftKv(_)) {
         session.rows(MEMBERS);
     }
+
     if session.failures.is_empty() { Ok(session.rows) } else { Err(session.failures.join("\n")) }
 }
 
@@ -192,21 +194,21 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// The command for these members. Spaces separate the `words`.
-    fn command(&self, addrs: &[String], words: &str) -> Result<Command, String> {
+    /// The command for these members. Spaces separate the `args`.
+    fn command(&self, addrs: &[String], args: &str) -> Result<Command, String> {
         let mut command = test_kit::etcdctl()?;
         command.arg(format!("--endpoints={}", addrs.join(",")));
         if let Some(files) = &self.address.files {
             command.arg("--cacert").arg(&files.ca);
             command.arg("--cert").arg(&files.cert).arg("--key").arg(&files.key);
         }
-        command.args(words.split(' ').filter(|word| !word.is_empty()));
+        command.args(args.split(' ').filter(|word| !word.is_empty()));
         Ok(command)
     }
 
     /// The output of a command for all members, whether it succeeds or not.
-    fn printed(&self, words: &str) -> Result<String, String> {
-        Ok(finished(&self.command(&self.address.addrs, words)?, "")?.1)
+    fn printed(&self, args: &str) -> Result<String, String> {
+        Ok(finished(&self.command(&self.address.addrs, args)?, "")?.1)
     }
 
     fn rows(&mut self, rows: &[EtcdctlCommand]) {
@@ -216,31 +218,34 @@ impl Session<'_> {
         }
     }
 
-    fn count(&mut self, words: &str, result: Result<(), String>) {
+    fn count(&mut self, args: &str, result: Result<(), String>) {
         self.rows += 1;
         if let Err(why) = result {
-            eprintln!("etcdctl {words}: {why}");
-            self.failures.push(format!("etcdctl {words}: {why}"));
+            eprintln!("etcdctl {args}: {why}");
+            self.failures.push(format!("etcdctl {args}: {why}"));
         }
     }
 
     fn row(&mut self, row: &EtcdctlCommand) -> Result<(), String> {
-        let words = self.filled(row.words)?;
+        let args = self.filled(row.words)?;
         // A snapshot comes from one member.
-        let addrs = if words.starts_with("snapshot") {
+        let addrs = if args.starts_with("snapshot") {
             &self.address.addrs[..1]
         } else {
             &self.address.addrs
         };
-        let (success, printed) = finished(&self.command(addrs, &words)?, row.stdin)?;
+
+        let (success, printed) = finished(&self.command(addrs, &args)?, row.stdin)?;
         if success == row.fails {
             return Err(format!("{}: {printed}", if success { "succeeded" } else { "failed" }));
         }
+
         if let Some(lease) =
             printed.strip_prefix("lease ").filter(|printed| printed.contains("granted"))
         {
             self.lease = lease.split(' ').next().unwrap_or_default().to_owned();
         }
+
         for expected in row.expect {
             let expected = expected.replace("{LEASE}", &self.lease);
             if !printed.contains(&expected) {
@@ -250,20 +255,20 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn filled(&self, words: &str) -> Result<String, String> {
-        let mut words =
-            words.replace("{LEASE}", &self.lease).replace("{DIR}", &self.dir.to_string_lossy());
-        if words.contains("{OTHER}") {
+    fn filled(&self, args: &str) -> Result<String, String> {
+        let mut args =
+            args.replace("{LEASE}", &self.lease).replace("{DIR}", &self.dir.to_string_lossy());
+        if args.contains("{OTHER}") {
             let other = self.other_member()?;
-            words = words.replace("{OTHER}", &other);
+            args = args.replace("{OTHER}", &other);
         }
-        if words.contains("{LAST}") {
+        if args.contains("{LAST}") {
             let printed = self.printed("member list")?;
             let last =
                 printed.lines().last().and_then(|line| line.split(',').next()).unwrap_or_default();
-            words = words.replace("{LAST}", last);
+            args = args.replace("{LAST}", last);
         }
-        Ok(words)
+        Ok(args)
     }
 
     /// The hexadecimal ID of a member that is not the leader.
@@ -273,9 +278,9 @@ impl Session<'_> {
             serde_json::from_str(printed.trim()).map_err(|error| format!("{error}: {printed}"))?;
         let statuses = all.as_array().ok_or("no list of members")?;
         let id = |status: &serde_json::Value| status["Status"]["header"]["member_id"].as_u64();
-        let found =
+        let follower =
             statuses.iter().find(|status| id(status) != status["Status"]["leader"].as_u64());
-        let id = found.and_then(id).ok_or_else(|| format!("no other member: {printed}"))?;
+        let id = follower.and_then(id).ok_or_else(|| format!("no other member: {printed}"))?;
         Ok(format!("{id:x}"))
     }
 
@@ -289,6 +294,7 @@ impl Session<'_> {
             });
         let mirror =
             format!("make-mirror --prefix=w --dest-prefix=mirror/ {tls} {}", self.address.addrs[0]);
+
         let follow: [(&str, &[&str], &[&str]); 7] = [
             ("watch w1", &["put w1 a"], &["PUT\nw1\na"]),
             (
@@ -302,22 +308,24 @@ impl Session<'_> {
             ("elect -l e", &[], &["e/", "me"]),
             (&mirror, &["put w7 mirrored"], &[]),
         ];
-        for (words, causes, expect) in follow {
-            self.count(words, self.run_streaming_command(words, causes, expect));
+
+        for (args, causes, expect) in follow {
+            self.count(args, self.run_streaming_command(args, causes, expect));
         }
         self.rows(&[ok("get e --prefix -w fields", &["\"Count\" :"])]);
     }
 
     fn run_streaming_command(
         &self,
-        words: &str,
+        args: &str,
         causes: &[&str],
         expect: &[&str],
     ) -> Result<(), String> {
-        let mut running = Process::start(&self.command(&self.address.addrs, words)?)?;
+        let mut running = Process::start(&self.command(&self.address.addrs, args)?)?;
         let began = Instant::now();
         let mut next = Instant::now();
         let mut printed = String::new();
+
         // The watch may start only after the first changes were made. The changes are therefore
         // repeated until it reports them.
         loop {
@@ -328,15 +336,17 @@ impl Session<'_> {
                 }
                 next = Instant::now() + Duration::from_secs(2);
             }
-            let done = if words.starts_with("make-mirror") {
+
+            let is_complete = if args.starts_with("make-mirror") {
                 self.printed("get mirror/7")?.contains("mirrored")
             } else {
                 expect.iter().all(|expected| printed.contains(expected))
             };
-            if done {
+
+            if is_complete {
                 return Ok(());
             }
-            if began.elapsed() > ROW_LIMIT {
+            if began.elapsed() > ROW_TIMEOUT {
                 return Err(format!("unexpected output: {printed}"));
             }
             std::thread::sleep(Duration::from_millis(20));

@@ -18,7 +18,8 @@ pub fn rotation(setting: &ClientTestConfig) -> Result<usize, String> {
     let server = setting.start_raft_kv(binary)?;
     let mut client = start(&program, &server.application_address()?)?;
     client.next_message("chains of 2 certificates")?;
-    // Each rotation adds a certificate between the members' own and the root that the client knows.
+    // Each rotation adds a cross-signed certificate to the chain between a member's certificate and
+    // the root that the client trusts.
     for certificates in 3..=5 {
         rotate(&server)?;
         client.next_message(&format!("chains of {certificates} certificates"))?;
@@ -44,8 +45,8 @@ pub fn rollback(setting: &ClientTestConfig) -> Result<usize, String> {
     Ok(1)
 }
 
-/// Tests that Kubernetes loses no change while a rollback skips revisions, the CA is replaced three
-/// times, and each member, one of them the leader, is killed once.
+/// Tests that Kubernetes misses no change while a rollback skips revisions, the CA is rotated three
+/// times, and each member, including the leader, is killed once.
 ///
 /// # Errors
 /// See [`rotation`].

@@ -13,7 +13,7 @@ use super::{ClientTestConfig, scripts_dir};
 use crate::server::RaftKv;
 
 /// The time for the tests of the Go module, with their build.
-const GO_TEST_LIMIT: Duration = Duration::from_secs(30 * 60);
+const GO_TEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, String> {
     test_kit::wait_for(what, test_kit::LIMIT, || Ok(look()))
@@ -49,7 +49,7 @@ pub fn go_module(setting: &ClientTestConfig) -> Result<usize, String> {
     let binary = std::path::absolute(binary).map_err(|error| error.to_string())?;
     let mut test = Command::new(go);
     test.args(["test", "-race", "-count=1", "-p=1", "./..."]).env("RAFT_KV_BIN", binary);
-    let output = Process::start(test.current_dir(&module))?.finish_within(GO_TEST_LIMIT)?;
+    let output = Process::start(test.current_dir(&module))?.finish_within(GO_TEST_TIMEOUT)?;
     output.success()?;
     Ok(1)
 }
@@ -88,14 +88,14 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let mut server = RaftKv::start(binary, super::MEMBERS)?;
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
-    // The last member is never killed, and the first one is the only one that the programs are given.
-    let cli = |server: &RaftKv, words: &[&str]| server.cluster.run_json(super::MEMBERS - 1, words);
-    let given = server.address.addrs[0].clone();
+    // The last member is never killed. The programs are only given the first member's address.
+    let cli = |server: &RaftKv, args: &[&str]| server.cluster.run_json(super::MEMBERS - 1, args);
+    let first_addr = server.address.addrs[0].clone();
 
     let start_go = |program: &str, name: &str, role: &[&str]| {
         let token = cli(&server, &[&["token", "create"], role].concat())?;
         let mut command = Command::new(setting.tools.join("go").join(program));
-        command.args([name, &given]).env("RAFT_KV_TOKEN", string_field(&token, "token")?);
+        command.args([name, &first_addr]).env("RAFT_KV_TOKEN", string_field(&token, "token")?);
         Process::start(command.current_dir(&dir))
     };
     let mut leader = start_go("manager", "manager-1", &["client", "--orchestrator"])?;
@@ -103,7 +103,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let mut standby = start_go("manager", "manager-2", &["client", "--orchestrator"])?;
     let mut first = start_go("worker", "worker-1", &["worker"])?;
 
-    let (token, endpoints, certs) = (path("token"), given.clone(), path("worker-2"));
+    let (token, endpoints, certs) = (path("token"), first_addr.clone(), path("worker-2"));
     cli(&server, &["token", "create", "worker", "--out", &token])?;
     let mut enroll = Command::new(binary);
     enroll.args(["enroll", "--name", "worker-2", "--token-file", &token, "--out", &certs]);
@@ -111,10 +111,10 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let mut renew = Command::new(binary);
     renew.args(["cert", "renew", "--watch", "--endpoints", &endpoints, "--cert-dir", &certs]);
     let _renewer = Process::start(&renew)?;
-    let _second = Process::start(python("worker.py").args([&certs, &given]))?;
+    let _second = Process::start(python("worker.py").args([&certs, &first_addr]))?;
 
-    let list = |server: &RaftKv, words: &[&str], field: &str| {
-        cli(server, words).ok()?[field].as_array().cloned()
+    let list = |server: &RaftKv, args: &[&str], field: &str| {
+        cli(server, args).ok()?[field].as_array().cloned()
     };
     // The name of a worker is stored a moment after its session has begun.
     let ready = |name: &str| {
@@ -126,7 +126,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
     let second = ready("worker-2")?;
     let second = string_field(&second, "id")?;
 
-    // The tasks end with the test, because they wait for its directory to go.
+    // The tasks wait for the test's directory to disappear, so they exit when the test does.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());
     let deploy = |server: &RaftKv, command: &str, replicas: usize| -> Result<(), String> {
         let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
@@ -147,7 +147,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
             })
         };
     let manager = path("data/manager-1");
-    run_command(python("create_service.py").args([&manager, &given, "web", &command, "3"]))?;
+    run_command(python("create_service.py").args([&manager, &first_addr, "web", &command, "3"]))?;
     let before = running(&server, 3, None)?;
 
     leader.kill();
@@ -162,7 +162,7 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
         cli(&server, &["node", "rm", killed])?;
     }
 
-    // Both must connect again, with their new certificates.
+    // The manager and the worker must both reconnect with their new certificates.
     cli(&server, &["ca", "rotate", "--stolen", "--yes"])?;
     server.cluster.kill(0)?;
     deploy(&server, &command, 4)?;
@@ -170,12 +170,12 @@ pub fn examples(setting: &ClientTestConfig) -> Result<usize, String> {
 
     // A deployment that fails costs one replica.
     deploy(&server, "false", 4)?;
-    let kept = |tasks: &[Value]| tasks.iter().filter(|task| before.contains(task)).count();
+    let count_kept = |tasks: &[Value]| tasks.iter().filter(|task| before.contains(task)).count();
     wait_for("a task is replaced", || {
-        list(&server, &["task", "ls"], "tasks").filter(|all| kept(all) < 4)
+        list(&server, &["task", "ls"], "tasks").filter(|all| count_kept(all) < 4)
     })?;
     deploy(&server, &command, 4)?;
-    if kept(&running(&server, 4, Some(&second))?) != 3 {
+    if count_kept(&running(&server, 4, Some(&second))?) != 3 {
         return Err("the deployment has stopped more than one replica".into());
     }
     cli(&server, &["worker", "set", "worker-2", "--availability", "drain"])?;

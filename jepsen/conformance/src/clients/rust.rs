@@ -70,8 +70,11 @@ async fn keys(client: &mut Client) -> Outcome {
         got.count() == 2 && got.kvs().iter().all(|kv| kv.value().is_empty()),
         "keys without values",
     )?;
-    let got = client.get("rs/", Some(GetOptions::new().with_prefix().with_limit(1))).await?;
-    expect(got.more() && got.count() == 2 && got.kvs().len() == 1, "a limited range")?;
+    let response = client.get("rs/", Some(GetOptions::new().with_prefix().with_limit(1))).await?;
+    expect(
+        response.more() && response.count() == 2 && response.kvs().len() == 1,
+        "a limited range",
+    )?;
     let deleted = client.delete("rs/b", None).await?;
     expect(deleted.deleted() == 1, "one key is deleted")
 }
@@ -84,11 +87,11 @@ async fn transaction(client: &mut Client) -> Outcome {
         ])
         .and_then([TxnOp::put("rs/t", "yes", None), TxnOp::get("rs/a", None)])
         .or_else([TxnOp::put("rs/t", "no", None)]);
-    let answer = client.txn(txn).await?;
-    expect(answer.succeeded() && answer.op_responses().len() == 2, "both compares hold")?;
-    let got = client.get("rs/t", None).await?;
+    let response = client.txn(txn).await?;
+    expect(response.succeeded() && response.op_responses().len() == 2, "both compares hold")?;
+    let response = client.get("rs/t", None).await?;
     expect(
-        got.kvs().first().is_some_and(|kv| kv.value() == b"yes"),
+        response.kvs().first().is_some_and(|kv| kv.value() == b"yes"),
         "the success branch was applied",
     )
 }
@@ -99,16 +102,16 @@ async fn watch(client: &mut Client) -> Outcome {
     client.put("rs/w/1", "x", None).await?;
     client.put("rs/w/1", "y", None).await?;
     client.delete("rs/w/1", None).await?;
-    let mut seen = Vec::new();
-    while seen.len() < 3 {
+    let mut events = Vec::new();
+    while events.len() < 3 {
         let response = stream.message().await?.ok_or("the stream has ended")?;
         for event in response.events() {
             let previous = event.prev_kv().map(|kv| kv.value().to_vec());
-            seen.push((event.event_type() == EventType::Put, previous));
+            events.push((event.event_type() == EventType::Put, previous));
         }
     }
     let expected = [(true, None), (true, Some(b"x".to_vec())), (false, Some(b"y".to_vec()))];
-    expect(seen == expected, "three events with previous values")
+    expect(events == expected, "three events with previous values")
 }
 
 async fn lease(client: &mut Client) -> Outcome {
@@ -116,8 +119,8 @@ async fn lease(client: &mut Client) -> Outcome {
     client.put("rs/l", "x", Some(PutOptions::new().with_lease(granted.id()))).await?;
     let (mut keeper, mut answers) = client.lease_keep_alive(granted.id()).await?;
     keeper.keep_alive().await?;
-    let kept = answers.message().await?.ok_or("no answer to the keep-alive")?;
-    expect(kept.ttl() == 600, "the lease is renewed")?;
+    let response = answers.message().await?.ok_or("no answer to the keep-alive")?;
+    expect(response.ttl() == 600, "the lease is renewed")?;
     let left = client
         .lease_time_to_live(
             granted.id(),

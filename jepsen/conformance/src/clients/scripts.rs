@@ -12,10 +12,10 @@ use super::{ClientTestConfig, scripts_dir, set_environment};
 use crate::server::Server;
 
 /// The time that a script has to finish before it is killed.
-const SCRIPT_LIMIT: Duration = Duration::from_secs(360);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(360);
 
-/// Writes the alerts and dashboards of etcd from Debian's package, without installing it: that
-/// would start a server.
+/// A script that extracts etcd's alerts and dashboards from Debian's package. Installing the
+/// package would start a server.
 const ETCD_MIXIN: &str = r#"
 apt-get download etcd-server
 dpkg-deb --fsys-tarfile etcd-server_*.deb |
@@ -64,6 +64,7 @@ pub async fn node(setting: &ClientTestConfig) -> Result<(), String> {
                 .current_dir(&dir),
         )
     })?;
+
     let server = setting.cluster().await?;
     let mut command = Command::new("node");
     command.arg(from.join("scenario.js")).env("NODE_PATH", dir.join("node_modules"));
@@ -86,8 +87,8 @@ pub async fn patroni(setting: &ClientTestConfig) -> Result<(), String> {
     )
 }
 
-/// Runs a Prometheus server with the alerts and dashboards of this repository, and with those of
-/// etcd. One member is killed during the test.
+/// Runs a Prometheus server with both our and etcd's alerts and dashboards. One member is killed
+/// during the test.
 ///
 /// # Errors
 /// See [`python`].
@@ -95,9 +96,11 @@ pub async fn prometheus(setting: &ClientTestConfig) -> Result<(), String> {
     if setting.binary.is_none() {
         return Ok(());
     }
+
     let python = venv(&setting.tools, "python")?;
     let mixin = setting.tools.join("etcd-mixin");
     unpack_once(&mixin, ETCD_MIXIN)?;
+
     let mut command = Command::new(python);
     if !(is_installed("prometheus") && is_installed("promtool")) {
         let dir = setting.tools.join("prometheus");
@@ -105,6 +108,7 @@ pub async fn prometheus(setting: &ClientTestConfig) -> Result<(), String> {
         let path = std::env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{}/usr/bin:{path}", dir.display()));
     }
+
     let server = setting.cluster().await?;
     command.arg(scripts_dir().join("prometheus/scenario.py")).env("MIXIN", mixin);
     run_script(&mut command, &server, first_member(&server))
@@ -133,12 +137,13 @@ pub async fn object_storage(setting: &ClientTestConfig) -> Result<(), String> {
     if !is_installed(&minio) {
         let (dir, package) = (setting.tools.join("minio"), "minio-server>=2025");
         install_once(&dir, package, || {
-            let words =
+            let args =
                 ["create", "--quiet", "--yes", "--channel", "conda-forge", package, "--prefix"];
-            run_command(Command::new("micromamba").args(words).arg(dir.join("environment")))
+            run_command(Command::new("micromamba").args(args).arg(dir.join("environment")))
         })?;
         minio = dir.join("environment/bin/minio");
     }
+
     let server = setting.cluster().await?;
     let mut command = command_line_script(Path::new("python3"), "object-storage", binary, &server);
     run_script(command.env("MINIO", minio), &server, None)
@@ -199,6 +204,7 @@ fn install_once(
     if fs::read_to_string(&stamp).is_ok_and(|made| made == wanted) {
         return Ok(());
     }
+
     fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     make()?;
     fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))
@@ -213,8 +219,8 @@ pub(super) fn run_command(command: &mut Command) -> Result<(), String> {
     Err(format!("{command:?}: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr)))
 }
 
-/// Runs a script to its end, with the certificate of an application. On a timeout only the script's
-/// own process is killed.
+/// Runs a script to completion with an application's certificate. The script may kill the process
+/// `victim`. On a timeout, only the script's own process is killed.
 fn run_script(command: &mut Command, server: &Server, victim: Option<u32>) -> Result<(), String> {
     let address = match server {
         Server::RaftKv(cluster) => cluster.application_address()?,
@@ -224,5 +230,5 @@ fn run_script(command: &mut Command, server: &Server, victim: Option<u32>) -> Re
     if let Some(pid) = victim {
         command.env("KILL", pid.to_string());
     }
-    Ok(Process::start(command)?.finish_within(SCRIPT_LIMIT)?.success().map(drop)?)
+    Ok(Process::start(command)?.finish_within(SCRIPT_TIMEOUT)?.success().map(drop)?)
 }

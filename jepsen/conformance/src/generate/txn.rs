@@ -52,7 +52,9 @@ impl Generator {
     fn distinct_put(&mut self, n: i64) -> RequestOp {
         let mut put = self.put_request();
         put.key = format!("w/{n}").into();
-        (put.lease, put.ignore_lease, put.ignore_value) = (0, false, false);
+        put.lease = 0;
+        put.ignore_lease = false;
+        put.ignore_value = false;
         put.value.truncate(300);
         RequestOp { request: Some(Request::RequestPut(put)) }
     }

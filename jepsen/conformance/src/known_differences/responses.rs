@@ -34,8 +34,8 @@ const WRONG_PASSWORD: ExpectedError =
 
 /// Whether the header is complete: all IDs are present, and the revision is the current one.
 fn is_complete(header: &Option<ResponseHeader>, revision: i64) -> bool {
-    let whole = ResponseHeader { cluster_id: 1, member_id: 1, revision, raft_term: 1 };
-    header.as_ref() == Some(&whole)
+    let full_header = ResponseHeader { cluster_id: 1, member_id: 1, revision, raft_term: 1 };
+    header.as_ref() == Some(&full_header)
 }
 
 /// raft-kv checks the token first, and then the form of the whole transaction.
@@ -221,10 +221,10 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
 pub(super) fn no_key(case: &Comparison<'_>) -> bool {
     let Some((etcd, ours)) = case.answers else { return false };
     let is_empty_result = match (case.request, ours) {
-        (Some(ApiRequest::Range(message) | ApiRequest::RangeStream(message)), answer)
+        (Some(ApiRequest::Range(message) | ApiRequest::RangeStream(message)), response)
             if is_empty(&message.key, &message.range_end) =>
         {
-            match answer {
+            match response {
                 ApiResponse::Range(range) | ApiResponse::RangeStream(range) => {
                     is_complete(&range.header, case.revision)
                         && (range.kvs.is_empty(), range.count, range.more) == (true, 0, false)

@@ -78,13 +78,13 @@ fn rejections(
         *line == WatchItem::Canceled { compact_revision: 0, reason: text.to_owned() }
     };
     let has_empty_range = creates(case).any(|one| is_empty(key_of(one), &one.range_end));
-    let known = case.may_be_denied()
+    let is_expected = case.may_be_denied()
         && has_empty_range
         && etcd.len() == ours.len()
         && etcd.iter().zip(ours).all(|(etcd, ours)| {
             etcd == ours || has_reason(etcd, DENIED) && has_reason(ours, EMPTY)
         });
-    known.then_some(EMPTY_RANGE)
+    is_expected.then_some(EMPTY_RANGE)
 }
 
 fn watch(

@@ -142,8 +142,8 @@ fn role(perm: Vec<Permission>) -> ApiResponse {
     ApiResponse::RoleGet(AuthRoleGetResponse { header: header(), perm })
 }
 
-fn perms(answer: &mut ApiResponse) -> &mut Vec<Permission> {
-    match answer {
+fn perms(response: &mut ApiResponse) -> &mut Vec<Permission> {
+    match response {
         ApiResponse::RoleGet(role) => &mut role.perm,
         other => panic!("not a role: {other:?}"),
     }
@@ -190,6 +190,7 @@ fn alarm_first() {
     let real = ResponsePair::new(request, no_space(), error(11, "etcdserver: too large lease TTL"))
         .with(|pair| pair.alarms.no_space = true);
     real.assert_known("alarm-first");
+
     real.assert_unknown_if(|pair| pair.alarms = Alarms { no_space: false, corrupt: true });
     real.assert_unknown_if(|pair| {
         pair.request = ApiRequest::Grant(LeaseGrantRequest { ttl: 9_000_000_000, id: 3 })
@@ -201,6 +202,7 @@ fn alarm_first() {
     real.assert_unknown_if(|pair| pair.etcd = error(8, "etcdserver: too many requests"));
     real.assert_unknown_if(|pair| pair.etcd = ApiResponse::Grant(LeaseGrantResponse::default()));
     real.assert_unknown_if(|pair| pair.etcd = error(15, "etcdserver: corrupt cluster"));
+
     let corrupt = real.with(|pair| {
         pair.alarms = Alarms { no_space: false, corrupt: true };
         pair.etcd = error(15, "etcdserver: corrupt cluster");
@@ -223,8 +225,8 @@ fn found(kvs: Vec<KeyValue>, count: i64) -> RangeResponse {
     RangeResponse { header: header(), more: count > kvs.len() as i64, kvs, count }
 }
 
-fn range(answer: &mut ApiResponse) -> &mut RangeResponse {
-    match answer {
+fn range(response: &mut ApiResponse) -> &mut RangeResponse {
+    match response {
         ApiResponse::Range(range) => range,
         other => panic!("not a range: {other:?}"),
     }
@@ -243,6 +245,7 @@ fn corrupt_reads() {
     let real = ResponsePair::new(request, etcd, error(15, "etcdserver: corrupt cluster"))
         .with(|pair| pair.alarms.corrupt = true);
     real.assert_known("corrupt-reads");
+
     real.assert_unknown_if(|pair| pair.alarms = Alarms { no_space: true, corrupt: false });
     real.assert_unknown_if(|pair| {
         pair.request = ApiRequest::Range(RangeRequest { serializable: true, ..Default::default() })
@@ -253,6 +256,7 @@ fn corrupt_reads() {
     real.assert_unknown_if(|pair| pair.etcd = denied());
     real.assert_unknown_if(|pair| pair.etcd = error(15, "etcdserver: something else"));
     real.assert_unknown_if(|pair| range(&mut pair.etcd).header.as_mut().unwrap().revision += 1);
+
     let read = txn(vec![op(Request::RequestRange(Default::default()))]);
     let txn = real.with(|pair| {
         pair.request = ApiRequest::Txn(read);
@@ -304,6 +308,7 @@ fn ties() {
     let ours = found(vec![one, two, low], 3);
     let real = ResponsePair::of_range(&asked, &etcd, &ours);
     real.assert_known("sort-ties");
+
     real.assert_unknown_if(|pair| range(&mut pair.ours).count = 4);
     real.assert_unknown_if(|pair| range(&mut pair.ours).more = true);
     real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0].lease = 7);
@@ -314,6 +319,7 @@ fn ties() {
     real.assert_unknown_if(|pair| drop(range(&mut pair.ours).kvs.pop()));
     real.assert_unknown_if(|pair| range(&mut pair.ours).header.as_mut().unwrap().revision += 1);
     real.assert_unknown_if(|pair| pair.range_request().sort_target = 0);
+
     // The limit cuts through keys with equal sort values. Any of them may be returned; the other
     // keys must agree.
     let cut = real.with(|pair| {
@@ -325,6 +331,7 @@ fn ties() {
     cut.assert_unknown_if(|pair| range(&mut pair.ours).kvs[1] = kv("d", "v3", 5));
     cut.assert_unknown_if(|pair| range(&mut pair.ours).kvs[1] = kv("b", "v4", 5));
     cut.assert_unknown_if(|pair| pair.range_request().range_end = "d".into());
+
     let request = ApiRequest::Txn(txn(vec![op(Request::RequestRange(asked))]));
     let within = ResponsePair::new(request, in_txn(etcd), in_txn(ours));
     within.assert_known("sort-ties");
@@ -355,6 +362,7 @@ fn no_key() {
     )
     .with(|pair| pair.user = Some("u0"));
     real.assert_known("empty-range");
+
     real.assert_unknown_if(|pair| pair.user = Some("root"));
     real.assert_unknown_if(|pair| pair.user = None);
     real.assert_unknown_if(|pair| pair.range_request().range_end = "b".into());
@@ -365,8 +373,10 @@ fn no_key() {
     real.assert_unknown_if(|pair| pair.ours = error(3, "etcdserver: key is not provided"));
     real.assert_unknown_if(|pair| pair.etcd = error(7, "etcdserver: permission not given"));
     real.assert_unknown_if(|pair| pair.etcd = invalid_token());
+
     let future = error(11, "etcdserver: mvcc: required revision is a future revision");
     assert_eq!(real.with(|pair| pair.ours = future).name(), Some("empty-range"));
+
     let delete =
         DeleteRangeRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
     let deleted = |deleted| {
@@ -391,12 +401,14 @@ fn seconds() {
     let left = |ttl| ApiResponse::TimeToLive(LeaseTimeToLiveResponse { ttl, ..granted.clone() });
     let request = ApiRequest::TimeToLive(LeaseTimeToLiveRequest { id: 7, keys: true });
     let real = ResponsePair::new(request, left(20), left(18));
+
     fn lease(pair: &mut ResponsePair) -> &mut LeaseTimeToLiveResponse {
         match &mut pair.ours {
             ApiResponse::TimeToLive(left) => left,
             other => panic!("not a lease: {other:?}"),
         }
     }
+
     real.assert_known("lease-seconds");
     real.assert_unknown_if(|pair| lease(pair).ttl = 17);
     real.assert_unknown_if(|pair| lease(pair).granted_ttl = 61);
@@ -417,6 +429,7 @@ fn no_password() {
     let ours = error(3, "etcdserver: authentication failed, invalid user ID or password");
     let real = ResponsePair::new(request, etcd, ours);
     real.assert_known("no-password");
+
     real.assert_unknown_if(|pair| pair.request = ApiRequest::AuthDisable(AuthDisableRequest {}));
     real.assert_unknown_if(|pair| pair.etcd = error(2, "auth: authentication failed"));
     real.assert_unknown_if(|pair| {

@@ -84,11 +84,13 @@ fn watch_ends_without_permission() {
     let etcd = vec![created(), put(21), put(22), put(23)];
     let real = StreamLogs::new(0, etcd, vec![created(), put(21), put(22), ended(DENIED)]);
     real.assert_known("watch-permission-revoked");
+
     // An event is lost, has another type, is added, or arrives in another order.
     real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).remove(1)));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(1, 22, None));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).insert(3, put(29)));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).swap(1, 2));
+
     // The stream stops without a cancellation, or the watch is canceled for another reason.
     real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended(""));
@@ -99,16 +101,20 @@ fn watch_ends_without_permission() {
         let reason = DENIED.to_owned();
         lines(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
     });
+
     // An event follows the cancellation, no event arrives, or the watch was never created.
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).push(put(23)));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).clear());
     real.assert_unknown_if(|logs| *lines(&mut logs.ours, 0) = vec![ended(DENIED)]);
+
     // The user has all permissions.
     real.assert_unknown_if(|logs| logs.user = None);
     real.assert_unknown_if(|logs| logs.user = Some("root"));
+
     // Another watch of the stream differs.
     real.assert_unknown_if(|logs| lines(&mut logs.etcd, 5).push(put(21)));
     real.assert_unknown_if(|logs| drop(logs.ours.remove(&5)));
+
     let mut token = real;
     lines(&mut token.ours, 0)[3] = ended(TOKEN);
     assert_eq!(token.name(), Some("watch-permission-revoked"));
@@ -159,8 +165,10 @@ fn previous_values_at_the_compacted_revision() {
         let etcd = vec![created(), event(kind, COMPACTED, None), put(11)];
         let mut real =
             StreamLogs::new(0, etcd, vec![created(), event(kind, COMPACTED, Some(9)), put(11)]);
-        (real.user, real.requests) = (None, vec![create("a", "", COMPACTED)]);
+        real.user = None;
+        real.requests = vec![create("a", "", COMPACTED)];
         real.assert_known("previous-at-compaction");
+
         real.assert_unknown_if(|logs| {
             lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED))
         });
@@ -183,7 +191,8 @@ fn compacted_watch_is_canceled_once() {
     let cancel = WatchRequest {
         request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })),
     };
-    (real.user, real.requests) = (None, vec![create("a", "", 3), cancel]);
+    real.user = None;
+    real.requests = vec![create("a", "", 3), cancel];
     real.assert_known("cancel-after-compaction");
     real.assert_unknown_if(|logs| drop(logs.requests.pop()));
     real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));

@@ -58,7 +58,10 @@ impl<L: LogView> Engine<L> {
     /// disk, for example, would stop all writes.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
         let is_fit = |health: Health| health.apply_delay < self.election_timeout;
-        self.health_of(now, id).is_some_and(is_fit) && !self.disk_reports.is_low(id)
+        // A restored cluster rejects even deletes until it has enough voters, so it could never make
+        // room if it waited for that.
+        let has_room = self.is_forming || !self.disk_reports.is_low(id);
+        self.health_of(now, id).is_some_and(is_fit) && has_room
     }
 
     /// The voters other than this member: its possible successors as leader.

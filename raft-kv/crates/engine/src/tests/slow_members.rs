@@ -167,6 +167,12 @@ fn a_learner_gets_no_vote_while_it_is_unfit() {
     let all = || [full_disk, TestCluster::hold_apply].map(is_promoted);
     assert_eq!(all(), [false; 2]);
     assert!(is_promoted(|_, _| {}));
+
+    // A restored cluster accepts no deletes before it has its voters.
+    assert!(is_promoted(|cluster, id| {
+        cluster.process(id, vec![measured(1 << 29, 1 << 30)]);
+        cluster.members.values_mut().for_each(|member| member.engine.is_forming = true);
+    }));
 }
 
 impl TestCluster {

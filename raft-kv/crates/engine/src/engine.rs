@@ -24,9 +24,9 @@ use raft_kv_types::{
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::catch_up::CatchUpTracker;
 use crate::cluster_version::SupportedVersions;
-use crate::disk::DiskMeasurement;
 use crate::disk::own_disk::OwnDisk;
 use crate::disk::reports::DiskReports;
+use crate::disk::{DiskMeasurement, DiskSpace};
 use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
@@ -505,6 +505,10 @@ impl<L: LogView> Engine<L> {
             }
             EngineInput::SnapshotSent { to, ok } => {
                 self.snapshots.end_transfer(now, to, ok);
+                if !ok && self.disk.space < DiskSpace::Ample {
+                    self.snapshots.pause_if_obsolete(now, self.core.log().first_index());
+                }
+
                 // Raft learns of a success when the receiver responds, or when it is probed.
                 if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }

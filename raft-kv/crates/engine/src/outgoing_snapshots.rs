@@ -13,9 +13,10 @@ use crate::limits::CHECKPOINT_RETENTION;
 const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// How long an unused checkpoint is kept while the disk is low.
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(3);
-/// After a checkpoint that was too large for its receiver has been removed, the next checkpoint
-/// waits this long. This member can shrink its files only while there is no checkpoint.
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
+/// After a checkpoint has been given up for lack of disk space, on this member or on the receiver,
+/// the next checkpoint waits this long. This member can shrink its files only while there is no
+/// checkpoint.
+const RECLAIM_PAUSE: Duration = Duration::from_secs(10);
 
 /// The newest checkpoint and its receivers.
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ impl OutgoingSnapshots {
         let unused = self.checkpoint.take_if(|_| !is_busy && now >= self.used_at + retention)?;
 
         if !std::mem::take(&mut self.refusing).is_empty() {
-            self.paused_until = now + PAUSE_AFTER_REFUSAL;
+            self.paused_until = now + RECLAIM_PAUSE;
         }
         Some(unused)
     }
@@ -82,6 +83,15 @@ impl OutgoingSnapshots {
             self.installing.insert(to, now);
         } else {
             self.keep_until = now + CHECKPOINT_RETENTION;
+        }
+    }
+
+    /// Delays the next checkpoint if the log, which now begins at `first_index`, no longer follows
+    /// the current checkpoint. Without this pause, a series of slow transfers would keep all garbage
+    /// on the disk, and each snapshot would be larger than the one before.
+    pub(crate) fn pause_if_obsolete(&mut self, now: Duration, first_index: Index) {
+        if self.checkpoint.is_some_and(|checkpoint| checkpoint + 1 < first_index) {
+            self.paused_until = now + RECLAIM_PAUSE;
         }
     }
 

@@ -25,7 +25,7 @@ const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Large values are collected once this many percent of their files are garbage. Each byte is then
 /// written about twice.
 const GARBAGE_PERCENT: u64 = 40;
-/// The same threshold while the disk is short of space.
+/// The same threshold while the disk is short of space, or has to make room for the next checkpoint.
 const SHORT_DISK_GARBAGE_PERCENT: u64 = 5;
 /// While the disk is short, the tables are compacted again after changes of this fraction of the
 /// reserve.
@@ -41,6 +41,8 @@ pub(crate) struct ReclaimTask {
     steps: VecDeque<ReclaimStep>,
     /// The state when the last such compaction began.
     compacted: Option<StateSizes>,
+    /// Whether garbage may be left from the time when a checkpoint held the files.
+    follows_checkpoint: bool,
 }
 
 /// What a state has to keep, and what it has given up. The sizes are in bytes.
@@ -80,27 +82,38 @@ impl StateSizes {
 
 impl ReclaimTask {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, steps: VecDeque::new(), compacted: None }
+        Self { member, steps: VecDeque::new(), compacted: None, follows_checkpoint: false }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
         let state = self.member.runtime.state().clone();
-        if !self.member.has_state() || blocking(&state, |state| Ok(state.has_checkpoint())).await? {
+        if !self.member.has_state() {
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        }
+        if blocking(&state, |state| Ok(state.has_checkpoint())).await? {
+            self.follows_checkpoint = true;
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
 
         let disk = self.member.runtime.disk_outlook().await?;
         let is_short = disk.space <= DiskSpace::Short;
-        let percent = if is_short { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+        // The next checkpoint may follow soon, and would hold the garbage for just as long.
+        let is_urgent = is_short || (self.follows_checkpoint && disk.space < DiskSpace::Ample);
+        let percent = if is_urgent { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
         let has_collected =
             blocking(&state, move |state| state.collect_values(percent, disk.spare_bytes)).await?;
+        self.follows_checkpoint &= has_collected;
 
         if !is_short {
             self.steps.clear();
         } else if self.compact_tables(&state, disk).await? {
             return Ok(NextRound::now());
         }
-        Ok(NextRound::after(if has_collected && is_short { PASS_INTERVAL } else { CHECK_INTERVAL }))
+        Ok(NextRound::after(if has_collected && is_urgent {
+            PASS_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        }))
     }
 
     /// Begins or continues a compaction of all tables, if one is needed and has room. Returns whether

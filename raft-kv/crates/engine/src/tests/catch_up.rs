@@ -71,6 +71,25 @@ fn the_log_is_kept_for_a_snapshot_transfer_until_disk_space_is_limited() {
 }
 
 #[test]
+fn the_leader_has_time_to_free_space_between_two_snapshots() {
+    let mut transfer = SlowTransfer::new();
+    let may_make_checkpoint = |transfer: &mut SlowTransfer, delay: Duration| {
+        let time = transfer.cluster.now + delay;
+        let leader = transfer.cluster.members.get_mut(&transfer.leader).unwrap();
+        leader.engine.snapshots.start_checkpoint(time)
+    };
+
+    transfer.input(EngineInput::CheckpointMade(transfer.engine().applied.clone()));
+    transfer.write(150);
+    transfer.input(measured(2 << 30, 1 << 30));
+    assert!(!transfer.keeps_log());
+    transfer.input(EngineInput::SnapshotSent { to: transfer.receiver, ok: false });
+
+    assert!(!may_make_checkpoint(&mut transfer, Duration::from_secs(5)));
+    assert!(may_make_checkpoint(&mut transfer, Duration::from_secs(10)));
+}
+
+#[test]
 fn the_log_for_a_snapshot_transfer_has_a_limit_in_entries() {
     let mut transfer = SlowTransfer::new();
     transfer.write(210);

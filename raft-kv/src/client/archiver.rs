@@ -161,11 +161,7 @@ impl Client {
     ) -> Result<(), BackupError> {
         let reporter = ArchiverReporter::new(plan);
         let on_event = |event: &ArchiveEvent| {
-            match event {
-                ArchiveEvent::Failed { why } => reporter.note_failure(why),
-                ArchiveEvent::Full { .. } => reporter.set_full_backup_failure(None),
-                _ => {}
-            }
+            reporter.note_event(event);
             on_event(event);
         };
 

@@ -8,13 +8,15 @@ use std::time::Duration;
 use raft_kv_formats::messages::call;
 use raft_kv_store::limits::MAX_BACKUP_PROBLEM_BYTES;
 use raft_kv_types::error::Error;
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{BackupReport, Header, RootDigest};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::client::Client;
-use crate::backup::archive::plan::ArchivePlan;
+use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::limits::{ARCHIVER_REPORTS_UNTIL_OVERDUE, MIN_ARCHIVER_OVERDUE_TIME};
+use crate::member::clock::now_millis;
 use crate::text::shortened;
 
 /// How long an archiver that is about to exit waits for its last report.
@@ -78,10 +80,49 @@ impl ArchiverReporter {
     /// Notes that the archive contains every change up to `time`, in milliseconds since 1970. `root` is
     /// the root that a restore would bring back, if it is known.
     pub(super) fn note_progress(&self, time: i64, root: Option<RootDigest>) {
-        let overdue_after = i64::try_from(self.overdue_after.as_millis()).unwrap_or(i64::MAX);
-        let due = Some(time.saturating_add(overdue_after));
+        self.note_completed(time, root, Some(self.deadline_after(time)));
+    }
+
+    /// Notes an event of the archiver, if it concerns the cluster.
+    pub(super) fn note_event(&self, event: &ArchiveEvent) {
+        match event {
+            ArchiveEvent::Failed { why } => self.note_failure(why),
+            ArchiveEvent::Gap { after, why } => {
+                self.note_failure(&format!("the archive has a gap after revision {after}: {why}"));
+            }
+            ArchiveEvent::Full { backup, reason, .. } => {
+                self.note_full_backup(to_millis(backup.info.made), *reason);
+            }
+            ArchiveEvent::Changes { .. }
+            | ArchiveEvent::Removed { .. }
+            | ArchiveEvent::Status(_) => {}
+        }
+    }
+
+    /// Notes a full backup of the state at `time`, in milliseconds since 1970.
+    fn note_full_backup(&self, time: i64, reason: FullReason) {
+        self.set_full_backup_failure(None);
+
+        match reason {
+            // From now on, the cluster expects reports, however long this backup has taken.
+            FullReason::First => {
+                self.note_completed(time, None, Some(self.deadline_after(time.max(now_millis()))));
+            }
+            // The deadline stays, so that an archiver that goes from gap to gap becomes overdue.
+            FullReason::Gap => self.note_completed(time, None, None),
+            // The changes up to this backup have been reported already.
+            FullReason::Due => {}
+        }
+    }
+
+    fn note_completed(&self, time: i64, root: Option<RootDigest>, due: Option<i64>) {
         let report = BackupReport::Completed { time, root, due };
         self.news.send_modify(|news| news.progress = Some(report));
+    }
+
+    /// The time at which the archiver is overdue if it makes no progress after `time`.
+    fn deadline_after(&self, time: i64) -> i64 {
+        time.saturating_add(i64::try_from(self.overdue_after.as_millis()).unwrap_or(i64::MAX))
     }
 
     pub(super) fn note_failure(&self, why: &str) {
@@ -128,6 +169,9 @@ impl ArchiverReporter {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::BackupStatus;
+    use raft_kv_types::time::from_millis;
+
     use super::*;
 
     #[test]
@@ -146,5 +190,27 @@ mod tests {
         reporter.set_full_backup_failure(None);
         assert_eq!(reporter.take_report(), Some(progress));
         assert_eq!(reporter.take_report(), None);
+    }
+
+    #[test]
+    fn an_archiver_that_goes_from_gap_to_gap_becomes_overdue() {
+        let reporter = ArchiverReporter::new(&ArchivePlan::default());
+        let reported = |status: BackupStatus| {
+            std::iter::from_fn(|| reporter.take_report())
+                .fold(status, |status, report| status.after(&report))
+        };
+        let start = now_millis();
+        let after_minutes = |minutes: i64| start + minutes * 60_000;
+
+        reporter.note_full_backup(after_minutes(-10), FullReason::First);
+        let status = reported(BackupStatus::default());
+        assert!(!status.is_overdue(from_millis(after_minutes(1))));
+
+        reporter.note_event(&ArchiveEvent::Gap { after: 7, why: "compacted".into() });
+        reporter.note_full_backup(after_minutes(9), FullReason::Gap);
+        let status = reported(status);
+        assert!(status.is_overdue(from_millis(after_minutes(10))));
+        assert_eq!(status.last, Some(from_millis(after_minutes(9))));
+        assert_eq!(status.problem.unwrap(), "the archive has a gap after revision 7: compacted");
     }
 }

@@ -2,19 +2,21 @@
 //! that the backups record after that point.
 //!
 //! It never stops before the requested point without an error, and never undoes a known revocation
-//! unless asked to.
+//! unless asked to. It discards the history as it goes, because a restored cluster has none, and all
+//! changes since a full backup may be far more than a member's disk can hold.
 
 use bytes::Bytes;
 use raft_kv_formats::backup::FormatError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::StateStore;
 use raft_kv_store::archive::{LaterRevocation, Position, Records, Replay, later_revocations};
+use raft_kv_store::tables::Table;
+use raft_kv_store::{StateStore, read};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{DataKey, Revision, Term};
+use raft_kv_types::{DataKey, Revision, RevisionEvents, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
 use super::incremental::{
@@ -24,10 +26,21 @@ use super::location::Location;
 use super::summary::backup_error;
 use crate::error::BackupError;
 
+/// The history is discarded whenever it has reached this fraction of the live data.
+const HISTORY_FRACTION: u64 = 4;
+/// A smaller history than this is not worth discarding, in bytes.
+const MIN_DISCARDED_BYTES: u64 = 8 << 20;
+/// Large values are collected once this many percent of their files are garbage.
+const GARBAGE_PERCENT: u64 = 20;
+/// The size of a change in the history besides its key and its value, in bytes.
+const CHANGE_OVERHEAD: u64 = 64;
+
 /// A state with the changes up to the requested point.
 pub(crate) struct Replayed {
     state: StateDb,
     replay: Replay<StateDb>,
+    /// How many more bytes can be replayed before the history is discarded.
+    history_allowance: u64,
     /// Everything that the files contain up to this position has been applied.
     applied: Position,
     /// The end of the files that were read.
@@ -79,6 +92,7 @@ impl Replayed {
         let time = to_millis(base.made);
         let mut this = Self {
             replay: Replay::open(state.clone())?,
+            history_allowance: history_allowance(&state)?,
             state,
             applied,
             read: applied,
@@ -149,13 +163,17 @@ impl Replayed {
             self.ends = self.ends.max(to_millis(info.made));
         }
 
-        let mismatch = |failed: StorageFailure| {
+        let explain = |failed: StorageFailure| {
+            // A full disk, for example, says nothing about the file.
+            if !failed.is_damage {
+                return BackupError::Storage(failed);
+            }
             let why = format!("its changes do not match the backup: {}", failed.why);
             backup_error(FormatError::Damaged { offset: 0, why }, file)
         };
         let mut cutoff = Cutoff { to, certain: files.certain, is_passed: !continues_state };
         while let Some(change) = reader.next()? {
-            self.apply_change(change, &mut cutoff).map_err(mismatch)?;
+            self.apply_change(change, &mut cutoff).map_err(explain)?;
         }
 
         self.read = self.read.max(info.position());
@@ -184,6 +202,7 @@ impl Replayed {
                 cutoff.note_revision(events.revision, at);
                 if !cutoff.is_passed {
                     self.replay.revision(&events)?;
+                    self.limit_history(&events)?;
                     self.time = self.time.max(at);
                 }
             }
@@ -202,6 +221,24 @@ impl Replayed {
             // The change was already in the full backup, or in another archiver's file.
             StoredChange::Revision { .. } | StoredChange::Records(_) => {}
         }
+        Ok(())
+    }
+
+    /// Counts a replayed revision, and frees the disk space of the history once that is worthwhile.
+    fn limit_history(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
+        let sizes = change.events.iter().map(|event| event.kv.key.len() + event.kv.value.len());
+        let bytes = sizes.map(|size| size as u64 + CHANGE_OVERHEAD).sum();
+        self.history_allowance = self.history_allowance.saturating_sub(bytes);
+        if self.history_allowance > 0 {
+            return Ok(());
+        }
+
+        self.replay.discard_history()?;
+        // RocksDB knows which large values are garbage only after their keys have been compacted.
+        self.state.rewrite(Table::Values)?;
+        while self.state.collect_values(GARBAGE_PERCENT, u64::MAX)? {}
+
+        self.history_allowance = history_allowance(&self.state)?;
         Ok(())
     }
 
@@ -265,6 +302,11 @@ impl Replayed {
         );
         Err(Rejection::invalid("restore", why).into())
     }
+}
+
+fn history_allowance(state: &StateDb) -> Result<u64, StorageFailure> {
+    let live_bytes = state.view(read::usage)?.bytes;
+    Ok((live_bytes / HISTORY_FRACTION).max(MIN_DISCARDED_BYTES))
 }
 
 /// The newest state that the backups know of.

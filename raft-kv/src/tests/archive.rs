@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::backup::{all, replayed, writer};
-use super::support::{cluster, config, connect, end, eventually, issued, open, until};
+use super::support::{bytes_below, cluster, config, connect, end, eventually, issued, open, until};
 use crate::auth::AuthChange;
 use crate::backups::RestoreError;
 use crate::backups::{
@@ -20,6 +20,7 @@ use crate::backups::{
 };
 use crate::certificates::{IssuedFor, NewRotation};
 use crate::error::BackupError;
+use crate::member::context::random;
 use crate::{Client, Credentials, Node, Revision};
 
 /// Timeout for each step.
@@ -750,4 +751,32 @@ async fn expired_backups_are_removed_in_complete_chains() {
         assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");
         node.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_needs_no_room_for_overwritten_values() {
+    const VALUE_BYTES: usize = 512 << 10;
+    const WRITTEN_BYTES: usize = 48 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, archive_dir) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
+    archiver.full(FullReason::First).await;
+
+    // Random values cannot be compressed.
+    let value = Vec::from_iter((0..VALUE_BYTES / 8).flat_map(|_| random::<u64>().to_le_bytes()));
+    let mut last = 0;
+    for _ in 0..WRITTEN_BYTES / VALUE_BYTES {
+        last = client.put("k", value.clone()).await.unwrap();
+    }
+    archiver.archived(last).await;
+    archiver.stop().await;
+
+    let (_, data_dir) =
+        restored(dir.path(), "new", &archive_dir, RestoreTo::End, None).await.unwrap();
+    let used = bytes_below(&data_dir.join("state"));
+    assert!(used < WRITTEN_BYTES as u64 / 3, "{used} bytes");
+
+    let node = open(&data_dir).await;
+    assert_eq!(all(&node.client()).await, all(&client).await);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_kv_store::{StateView, Table};
 
-use super::support::{cluster, make_leader, new_client, shut_down, until};
+use super::support::{bytes_below, cluster, make_leader, new_client, shut_down, until};
 use crate::backups::ArchivePlan;
 use crate::certificates::IssuedFor;
 use crate::history::{NewPoint, Retention};
@@ -96,13 +96,6 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     until("two points are removed", async || oldest().await == "p02").await;
 
     shut_down(nodes).await;
-}
-
-fn bytes_below(path: &std::path::Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(path) else {
-        return path.metadata().map_or(0, |file| file.len());
-    };
-    entries.flatten().map(|entry| bytes_below(&entry.path())).sum()
 }
 
 /// The bounds are those in docs/src/operate/quota.md.

@@ -165,3 +165,11 @@ pub async fn connect(node: &Node, credentials: &Credentials) -> Result<Client, E
 pub async fn new_client(node: &Node, name: &str, issued_for: IssuedFor) -> Client {
     connect(node, &issued(node, name, issued_for).await).await.unwrap()
 }
+
+/// The total size of the files below `path`, in bytes.
+pub(crate) fn bytes_below(path: &std::path::Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return path.metadata().map_or(0, |file| file.len());
+    };
+    entries.flatten().map(|entry| bytes_below(&entry.path())).sum()
+}

@@ -12,6 +12,7 @@ use raft_kv_types::{Event, EventKind, Index, LeaseId, RevisionEvents};
 use super::records::{Position, RecordChanges, is_archived};
 use super::revocations::LaterRevocation;
 use crate::apply::batch::ApplyBatch;
+use crate::history::compact::compact_to;
 use crate::limits::MIN_LEASE_TTL;
 use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key};
 use crate::tables::{STORE, StateStore, Table};
@@ -138,6 +139,16 @@ impl<S: StateStore> Replay<S> {
             }
             Ok(())
         })
+    }
+
+    /// Removes all old versions of keys, except for the versions that rollback points keep.
+    pub fn discard_history(&mut self) -> Result<(), StorageFailure> {
+        self.write(|batch, _| {
+            compact_to(batch, batch.state.revision);
+            Ok(())
+        })?;
+        while self.machine.collect()? {}
+        Ok(())
     }
 
     /// Repeats a later revocation in this state, and returns whether that was possible.

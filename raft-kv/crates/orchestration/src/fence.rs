@@ -151,12 +151,16 @@ async fn raise<S: KeyValueStore>(
         let unchanged = Compare::mod_revision(key.clone()).equals(revision);
         let mut puts = vec![TxnOp::put(key.clone(), own.to_bytes())];
         match holder {
-            _ if !record.is_closed => {}
-            Holder::Manager => check_workers_are_back(store, revision).await?,
-            Holder::Store { now } => {
+            Holder::Manager if record.is_closed => check_workers_are_back(store, revision).await?,
+            // A restore cannot close a fence that was first used after the backup.
+            Holder::Manager if revision == 0 => {
+                check_workers_are_back(store, last_restore(store).await?).await?;
+            }
+            Holder::Store { now } if record.is_closed => {
                 let restore = RestoreRecord { revision, noticed: now };
                 puts.push(TxnOp::put(layout::last_restore(), restore.to_bytes()));
             }
+            Holder::Manager | Holder::Store { .. } => {}
         }
 
         let (header, response) = store.txn(Txn::new().when([unchanged]).then(puts)).await?;
@@ -168,11 +172,16 @@ async fn raise<S: KeyValueStore>(
 }
 
 /// Fails while any worker still has only its session from before a restore. Otherwise, a manager
-/// would fill slots whose tasks are running but have not been claimed yet.
+/// would fill slots whose tasks are running but have not been claimed yet. `restore` is 0 if there
+/// was no restore.
 async fn check_workers_are_back<S: KeyValueStore>(
     store: &S,
     restore: Revision,
 ) -> Result<(), Error> {
+    if restore == 0 {
+        return Ok(());
+    }
+
     let sessions = RangeRequest::new(layout::all_alive()).keys_only().limit(1);
     let (_, old) = store.range(RangeRequest { max_mod_revision: restore - 1, ..sessions }).await?;
     if old.kvs.is_empty() {

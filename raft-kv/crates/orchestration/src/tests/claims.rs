@@ -1,12 +1,14 @@
 //! What becomes of the records of a restored cluster when workers name their tasks.
 
+use bytes::Bytes;
 use raft_kv_store::Command;
 use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{NodeId, Revision, Txn, TxnOp};
 
 use super::{Orch, key, orchestrator, status, task};
 use crate::TaskState::{Complete, Running};
-use crate::fence::RestoreRecord;
+use crate::fence::{Fence, RestoreRecord};
 use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS};
 use crate::store::KeyValueStore;
 use crate::test_support::run;
@@ -141,6 +143,26 @@ fn a_claim_replaces_the_record_of_an_earlier_task_with_the_same_id() {
     run(cluster.orch.accept_claims(NodeId(1), cluster.revision, vec![claim])).unwrap();
     assert_eq!(cluster.tasks(), ["old1 on 1 running claimed"]);
     assert_eq!(run(cluster.orch.task("old1")).unwrap().unwrap().created, created);
+}
+
+#[test]
+fn a_fence_that_is_not_in_the_backup_waits_for_the_workers_too() {
+    let (world, orch) = orchestrator();
+    let put =
+        |key, value| run(orch.store().txn(Txn::new().then([TxnOp::put(key, value)]))).unwrap();
+    let open_session = || put(layout::alive(NodeId(1)), Bytes::new());
+    let acquire = |name| run(Fence::acquire(orch.store(), name, 1));
+
+    open_session();
+    acquire("before").expect("nobody waits without a restore");
+
+    let record = RestoreRecord { revision: world.revision() + 1, noticed: orch.now() };
+    put(layout::last_restore(), record.to_bytes());
+    let too_early = acquire("after");
+    assert!(matches!(too_early, Err(Error::NotDone(NotDone::Unreachable(_)))), "{too_early:?}");
+
+    open_session();
+    acquire("after").unwrap();
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! CA, a rival must prove that it has the same token or CA. Otherwise, a rival cannot be
 //! distinguished from a stranger.
 
-use raft_kv_net::{Endpoint, LiveTrust, PeerProver};
+use raft_kv_net::{Endpoint, PeerProver};
 use raft_kv_pki::{ClusterToken, MemberToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::error::{Error, Rejection};
@@ -37,7 +37,7 @@ impl Rivals {
     /// cluster's data in etcd's format.
     pub(super) async fn is_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
         is_foreign(endpoint, addr).await
-            && (self.provers.is_empty() || self.proven_rival(endpoint.live(), addr).await.is_some())
+            && (self.provers.is_empty() || self.proven_rival(endpoint, addr).await.is_some())
     }
 
     /// Returns whether the server at `addr` has started a different cluster. If there is no way to
@@ -47,10 +47,7 @@ impl Rivals {
             return self.has_quorum_at(endpoint, addr).await;
         }
         is_foreign(endpoint, addr).await
-            && matches!(
-                self.proven_rival(endpoint.live(), addr).await,
-                Some(FoundServer::Member(_))
-            )
+            && matches!(self.proven_rival(endpoint, addr).await, Some(FoundServer::Member(_)))
     }
 
     /// Whether the server at `addr` is a member of another cluster that has a quorum.
@@ -70,8 +67,10 @@ impl Rivals {
 
     /// Returns the response of the server at `addr`, if it authenticates and holds data that does
     /// not belong to this cluster.
-    async fn proven_rival(&self, trust: &LiveTrust, addr: &str) -> Option<FoundServer> {
+    async fn proven_rival(&self, endpoint: &Endpoint, addr: &str) -> Option<FoundServer> {
         static UNPROVEN: LogLimit = LogLimit::new();
+        let trust = endpoint.live();
+
         for prover in &self.provers {
             let Ok(found) = find_cluster(&**prover, addr, None).await else { continue };
             let is_rival = match &found {
@@ -85,7 +84,10 @@ impl Rivals {
             return is_rival.then_some(found);
         }
 
-        if let Some(omitted) = UNPROVEN.admit() {
+        // Check again, because a server does not respond while it is joining this cluster.
+        if is_foreign(endpoint, addr).await
+            && let Some(omitted) = UNPROVEN.admit()
+        {
             tracing::warn!(
                 addr,
                 omitted,
@@ -105,6 +107,7 @@ async fn is_foreign(endpoint: &Endpoint, addr: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_net::LiveTrust;
     use raft_kv_remote::fake_server::{Server, serve};
 
     use super::*;

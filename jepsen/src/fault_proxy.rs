@@ -56,8 +56,8 @@ impl FaultProxy {
                 let now = Instant::now();
                 for Arrival { at, corrupted } in links.lock().carry(link, len, now) {
                     let mut packet = buffer[..len].to_vec();
-                    if let Some(place) = corrupted {
-                        corrupt(&mut packet, place);
+                    if let Some(position) = corrupted {
+                        corrupt(&mut packet, position);
                     }
                     number += 1;
                     in_transit.push(Reverse((at, number, packet)));
@@ -96,7 +96,7 @@ fn link_of(packet: &[u8]) -> Option<Link> {
 /// Corrupts one byte of a UDP payload and clears the checksum, so that the receiver has to detect
 /// the damage. In other packets, any byte after the IP header may change, and the kernel detects
 /// it.
-fn corrupt(packet: &mut [u8], place: u32) {
+fn corrupt(packet: &mut [u8], position: u32) {
     let header = usize::from(packet[0] & 0xf) * 4;
     let content = if packet[9] == UDP { header + 8 } else { header };
     if content >= packet.len() {
@@ -106,7 +106,7 @@ fn corrupt(packet: &mut [u8], place: u32) {
     if packet[9] == UDP {
         packet[header + 6..header + 8].fill(0);
     }
-    let at = content + place as usize % (packet.len() - content);
+    let at = content + position as usize % (packet.len() - content);
     packet[at] ^= 0x55;
 }
 

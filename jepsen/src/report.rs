@@ -220,7 +220,7 @@ fn plots(history: &[Event], operations: &[Operation]) -> String {
     }
 
     let counted =
-        |place: usize| -> Vec<f64> { rates.iter().map(|all| all[place] as f64).collect() };
+        |position: usize| -> Vec<f64> { rates.iter().map(|all| all[position] as f64).collect() };
     let at =
         |part: f64| -> Vec<f64> { times.iter().map(|times| percentile(times, part)).collect() };
 

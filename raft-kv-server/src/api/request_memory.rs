@@ -137,7 +137,7 @@ impl RequestMemory {
         caller: NodeId,
         is_privileged: bool,
     ) -> Result<Self, Status> {
-        let share = budget.memory.try_take(caller, OPEN_REQUEST_BYTES, is_privileged);
+        let share = budget.memory.try_take_as(caller, OPEN_REQUEST_BYTES, is_privileged);
         let share = share.ok_or_else(exhausted)?;
         Ok(Self(Arc::new(Mutex::new(HeldMemory {
             budget: budget.clone(),
@@ -195,7 +195,7 @@ impl RequestMemory {
     /// asked for yet. Returns `None` if the caller would then hold more than half of its share.
     pub(crate) fn reserve_unread(&self, bytes: usize) -> Option<BudgetShare<NodeId>> {
         let held = self.0.lock();
-        let mut share = held.budget.memory.try_take(held.caller, 0, false)?;
+        let mut share = held.budget.memory.try_take(held.caller, 0)?;
         share.resize_within(bytes, |free| free / 3).then_some(share)
     }
 
@@ -243,7 +243,7 @@ impl RequestMemory {
         let mut held = self.0.lock();
         held.turn = None;
         if held.body > OPEN_REQUEST_BYTES && !held.is_stream {
-            held._complete = held.budget.complete.try_take(held.caller, 1, false);
+            held._complete = held.budget.complete.try_take(held.caller, 1);
         }
     }
 

@@ -391,7 +391,7 @@ impl ResponseBudget {
     /// # Errors
     /// [`NotDone::Busy`] if too many such responses wait, and there is none within `timeout`.
     pub async fn take_soon(&self, bytes: usize, timeout: Duration) -> Result<BudgetPermit, Error> {
-        if let Some(_waiting) = self.shared.waiting.try_take(self.caller, bytes, false) {
+        if let Some(_waiting) = self.shared.waiting.try_take(self.caller, bytes) {
             return Ok(self.take(bytes).await);
         }
         let result = tokio::time::timeout(timeout, self.take(bytes)).await;

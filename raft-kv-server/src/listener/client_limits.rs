@@ -41,7 +41,7 @@ impl ConnectionSlots {
 
     /// Takes a slot for a handshake.
     pub fn accept(&self, from: IpAddr, is_known: bool) -> Option<ConnectionSlot> {
-        self.0.try_take((source_of(from), None), 1, is_known)
+        self.0.try_take_as((source_of(from), None), 1, is_known)
     }
 
     /// Exchanges a handshake's slot for the slot of a client with a valid certificate.
@@ -53,7 +53,7 @@ impl ConnectionSlots {
     ) -> Option<ConnectionSlot> {
         drop(handshake);
         // This includes operators on a member's machine, who use the member's certificate.
-        self.0.try_take((source_of(from), Some(role)), 1, role == Role::Manager)
+        self.0.try_take_as((source_of(from), Some(role)), 1, role == Role::Manager)
     }
 
     /// The number of open connections.

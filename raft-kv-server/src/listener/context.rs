@@ -79,7 +79,7 @@ pub(super) struct ListenerContext {
 
 /// What a connection has taken of the limits that it shares with other connections.
 pub(super) struct ClientSlots {
-    _place: ConnectionSlot,
+    _slot: ConnectionSlot,
     pub(super) memory: ConnectionMemory,
     /// Its part of the connections for workers, if it belongs to a worker.
     _of_worker: Option<BudgetShare<NodeId>>,
@@ -117,15 +117,15 @@ impl ListenerContext {
     ) -> Result<ClientSlots, HandshakeError> {
         let refused = |why: &str| HandshakeError::of(TOO_MANY, why);
 
-        let place = self.connections.admit(handshake, from, peer.role);
+        let slot = self.connections.admit(handshake, from, peer.role);
         let memory = self.pool.reserve_connection(from, peer.role, limits::CLIENT_CONNECTION_BYTES);
-        let (Some(place), Some(memory)) = (place, memory) else {
+        let (Some(slot), Some(memory)) = (slot, memory) else {
             self.close_unused();
             return Err(refused("there are too many connections, or too many from this address"));
         };
 
         if peer.role != Role::Worker {
-            return Ok(ClientSlots { _place: place, memory, _of_worker: None });
+            return Ok(ClientSlots { _slot: slot, memory, _of_worker: None });
         }
 
         // Limit each worker's connections. Each connection lengthens the pause between two checks
@@ -133,11 +133,10 @@ impl ListenerContext {
         let is_within_limit = |_: &_| {
             self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER
         };
-        let of_worker =
-            self.worker_connections.try_take(peer.node, 1, false).filter(is_within_limit);
+        let of_worker = self.worker_connections.try_take(peer.node, 1).filter(is_within_limit);
         let of_worker = of_worker.ok_or_else(|| {
             refused("there are too many connections of workers, or too many of this one")
         })?;
-        Ok(ClientSlots { _place: place, memory, _of_worker: Some(of_worker) })
+        Ok(ClientSlots { _slot: slot, memory, _of_worker: Some(of_worker) })
     }
 }

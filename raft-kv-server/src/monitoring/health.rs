@@ -78,9 +78,13 @@ pub(super) fn router(member: &CheckedMember) -> Router {
 
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
         router = probe(router, path.to_owned(), checks, member);
-        for (place, check) in checks.iter().enumerate() {
-            router =
-                probe(router, format!("{path}/{}", check.name()), &checks[place..=place], member);
+        for (position, check) in checks.iter().enumerate() {
+            router = probe(
+                router,
+                format!("{path}/{}", check.name()),
+                &checks[position..=position],
+                member,
+            );
         }
     }
     router
@@ -164,9 +168,9 @@ async fn why_unhealthy(
     }
 
     let result = if serializable {
-        read(etcd, true).await
+        read(etcd, ReadKind::Serializable).await
     } else {
-        linearizable_read.get(read(etcd, false)).await
+        linearizable_read.get(read(etcd, ReadKind::Linearizable)).await
     };
     result.err().map(|error| format!("RANGE ERROR:{}", public_text(error)))
 }
@@ -224,8 +228,8 @@ impl Check {
                 return Err("alarm activated: CORRUPT".into());
             }
             Self::DataCorruption => Ok(()),
-            Self::SerializableRead => read(etcd, true).await,
-            Self::OwnData => match read(etcd, true).await {
+            Self::SerializableRead => read(etcd, ReadKind::Serializable).await,
+            Self::OwnData => match read(etcd, ReadKind::Serializable).await {
                 Err(Error::NotDone(
                     NotDone::NoState | NotDone::ShuttingDown | NotDone::Lagging { .. },
                 )) => Ok(()),
@@ -235,7 +239,9 @@ impl Check {
                 return Err(DISK_STALLED.into());
             }
             Self::LinearizableRead if !etcd.has_leader() => return Err("RAFT NO LEADER".into()),
-            Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
+            Self::LinearizableRead => {
+                linearizable_read.get(read(etcd, ReadKind::Linearizable)).await
+            }
             Self::NonLearner if etcd.is_learner() => {
                 return Err("not ready: the member is a learner".into());
             }
@@ -253,8 +259,15 @@ fn public_text(error: Error) -> String {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadKind {
+    Linearizable,
+    Serializable,
+}
+
 /// Performs the smallest possible read.
-async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
+async fn read(etcd: &EtcdApi, kind: ReadKind) -> Result<(), Error> {
+    let serializable = kind == ReadKind::Serializable;
     let request =
         RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
     etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await.map(drop)

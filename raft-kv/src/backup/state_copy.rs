@@ -70,7 +70,7 @@ impl StateCopies {
             return Err(Error::NotDone(NotDone::DiskFull));
         }
 
-        let Some(share) = self.shares.try_take(node, 1, false) else {
+        let Some(share) = self.shares.try_take(node, 1) else {
             return Err(Error::NotDone(NotDone::limit_reached("backups in progress")));
         };
 

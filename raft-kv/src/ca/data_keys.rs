@@ -51,8 +51,8 @@ pub(crate) fn new_token_key() -> Zeroizing<[u8; TOKEN_KEY_BYTES]> {
     Zeroizing::new(rand::random())
 }
 
-fn encryption_context(place: &SecretLocation) -> String {
-    match place {
+fn encryption_context(location: &SecretLocation) -> String {
+    match location {
         SecretLocation::Authority(_) => CA_KEY.into(),
         SecretLocation::Token(_) => TOKEN_SECRET.into(),
         SecretLocation::User(name) => password_of(name),
@@ -217,16 +217,16 @@ impl Ca {
                 }
 
                 let mut items = Vec::with_capacity(secrets.len());
-                for (place, old) in secrets {
-                    let what = encryption_context(&place);
+                for (location, old) in secrets {
+                    let what = encryption_context(&location);
                     // A secret that cannot be decrypted is already lost, and must not keep a stolen
                     // key in use.
                     let plain = self.member.keyring.open(&what, &old).unwrap_or_else(|error| {
-                        tracing::error!(secret = place.secret().name(), %error, "a damaged secret is replaced by random bytes");
+                        tracing::error!(secret = location.secret().name(), %error, "a damaged secret is replaced by random bytes");
                         rand::random::<[u8; 32]>().to_vec()
                     });
                     let new = self.member.keyring.seal(&what, &Zeroizing::new(plain));
-                    items.push(ResealedSecret { place, old, new });
+                    items.push(ResealedSecret { location, old, new });
                 }
                 self.propose_trust(TrustChange::Reseal { items }).await
             }

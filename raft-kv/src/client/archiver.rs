@@ -648,18 +648,16 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
             Assembled::Gone => {
                 let why = "the next revisions were compacted before they were archived; if this \
                            repeats, keep more history with `raft-kv quota history`";
-                return Ok(Some(gap(why, false)));
+                return Ok(Some(gap(why)));
             }
             Assembled::Missing => {
                 let why = "a revision is missing from the changes that the member has sent; this \
                            is a bug, please report it";
-                return Ok(Some(gap(why, false)));
+                return Ok(Some(gap(why)));
             }
             Assembled::TooLarge => {
-                return Ok(Some(gap(
-                    "the next revision has too many changes for an incremental backup",
-                    true,
-                )));
+                let why = "the next revision has too many changes for an incremental backup".into();
+                return Ok(Some(StopReason::Gap { why, needs_new_full: true }));
             }
         };
 
@@ -700,8 +698,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
 /// Work that runs concurrently with the archiving of changes.
 type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, BackupError>> + Send + 'a>>;
 
-fn gap(why: &str, needs_new_full: bool) -> StopReason {
-    StopReason::Gap { why: why.into(), needs_new_full }
+/// A gap that any later full backup can bridge.
+fn gap(why: &str) -> StopReason {
+    StopReason::Gap { why: why.into(), needs_new_full: false }
 }
 
 async fn finished<T>(task: &mut Option<Task<'_, T>>) -> Result<T, BackupError> {

@@ -20,6 +20,7 @@ use raft_kv_types::{
 use rand::RngCore;
 use tokio::sync::watch;
 
+use crate::member::consistency::Consistency;
 use crate::member::direct_gets::DirectGets;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
@@ -166,18 +167,20 @@ impl MemberContext {
     /// member is too far behind.
     pub(crate) async fn ready_to_read(
         &self,
-        linearizable: bool,
+        consistency: Consistency,
         timeout: Duration,
     ) -> Result<(), Error> {
-        if linearizable {
-            self.runtime.barrier(timeout).await?;
+        match consistency {
+            Consistency::Linearizable => {
+                self.runtime.barrier(timeout).await?;
+                self.check_has_state()
+            }
+            Consistency::Serializable => {
+                self.check_has_state()?;
+                self.check_replayed()?;
+                self.freshness.check()
+            }
         }
-        self.check_has_state()?;
-        if linearizable {
-            return Ok(());
-        }
-        self.check_replayed()?;
-        self.freshness.check()
     }
 
     /// Fails if this member's state may be older than a state that it served before it was

@@ -20,6 +20,7 @@ use super::context::{Service, needs_connection};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT, SMALL_RESPONSE_BYTES};
 use crate::member::clock::now_millis;
+use crate::member::consistency::Consistency;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageInProgress;
@@ -122,7 +123,7 @@ impl Service {
         }
 
         if !self.member.has_state() && call.policy().waits_for_state {
-            Box::pin(self.member.ready_to_read(true, timeout)).await?;
+            Box::pin(self.member.ready_to_read(Consistency::Linearizable, timeout)).await?;
         }
 
         if call.policy().role == Role::Manager && origin.caller != Caller::Internal {
@@ -352,8 +353,12 @@ impl Service {
 
         // As in etcd, it is serializable only if all its operations are.
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
-        let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
-        self.member.ready_to_read(linearizable, timeout).await?;
+        let consistency = if request.success.iter().chain(&request.failure).all(serializable) {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        };
+        self.member.ready_to_read(consistency, timeout).await?;
 
         let _stage = StageInProgress::begin("read");
         let request = Arc::new(request);
@@ -361,13 +366,7 @@ impl Service {
             let (caller, request) = (origin.caller.clone(), request.clone());
             let read = move |view: &dyn StateView| {
                 let read = || raft_kv_store::read::txn_read_only(view, &request, max_bytes);
-                read_authorized(
-                    view,
-                    &caller,
-                    &AccessRequest::ReadTxn(&request),
-                    linearizable,
-                    read,
-                )
+                read_authorized(view, &caller, &AccessRequest::ReadTxn(&request), consistency, read)
             };
 
             // A short read runs immediately on this thread. A long read is moved to a thread that
@@ -396,7 +395,13 @@ impl Service {
         let range = KeyRange::prefix(request.prefix.clone());
         let page = origin.read_latest(&self.member, timeout, move |view, caller| {
             let page = || raft_kv_store::read::tree(view, &request);
-            read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
+            read_authorized(
+                view,
+                caller,
+                &AccessRequest::Range(&range),
+                Consistency::Linearizable,
+                page,
+            )
         });
         page.await.map(|(header, page)| (header, Response::Tree(page)))
     }

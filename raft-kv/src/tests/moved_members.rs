@@ -55,9 +55,9 @@ async fn members_can_be_moved_one_by_one() {
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     for _ in 0..2 {
         let (old, addr) = (nodes.remove(0), new_addr());
-        let (id, place) = (old.id(), old.data_dir().to_owned());
+        let (id, data_dir) = (old.id(), old.data_dir().to_owned());
         old.shutdown().await.unwrap();
-        let moved = opened(&place, &Overrides::default().listen_addr(addr)).await;
+        let moved = opened(&data_dir, &Overrides::default().listen_addr(addr)).await;
         assert_eq!(moved.id(), id);
         recorded(&nodes[0].client(), &moved, &addr.to_string()).await;
         nodes.push(moved);
@@ -73,13 +73,13 @@ async fn all_members_can_be_moved_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     nodes[0].client().put("before", "v").await.unwrap();
-    let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
+    let data_dirs: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
     shut_down(nodes).await;
     let (mut nodes, mut previous) = (Vec::new(), Vec::new());
-    for place in &places {
+    for data_dir in &data_dirs {
         let addr = new_addr();
         let overrides = Overrides::default().listen_addr(addr).endpoints(previous);
-        nodes.push(opened(place, &overrides).await);
+        nodes.push(opened(data_dir, &overrides).await);
         previous = vec![addr.to_string()];
     }
     writable(&nodes[0].client()).await;
@@ -89,9 +89,9 @@ async fn all_members_can_be_moved_at_once() {
     }
 
     // The members remember the new addresses, even if a crash resets their state to an older one.
-    for place in &places {
+    for data_dir in &data_dirs {
         until("the addresses are stored", async || {
-            let file = std::fs::read_to_string(place.join("node")).unwrap();
+            let file = std::fs::read_to_string(data_dir.join("node")).unwrap();
             nodes
                 .iter()
                 .all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
@@ -100,8 +100,8 @@ async fn all_members_can_be_moved_at_once() {
     }
     drop(nodes);
     let mut nodes = Vec::new();
-    for place in &places {
-        nodes.push(opened(place, &Overrides::default()).await);
+    for data_dir in &data_dirs {
+        nodes.push(opened(data_dir, &Overrides::default()).await);
     }
     writable(&nodes[0].client()).await;
     shut_down(nodes).await;
@@ -110,16 +110,16 @@ async fn all_members_can_be_moved_at_once() {
 /// Moves two members while the third one is off. Returns them and the directory of the third.
 async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
     let nodes = cluster(dir, &["a", "b", "c"]).await;
-    let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
+    let data_dirs: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
     shut_down(nodes).await;
-    let a = opened(&places[0], &Overrides::default().listen_addr(new_addr())).await;
+    let a = opened(&data_dirs[0], &Overrides::default().listen_addr(new_addr())).await;
     let overrides =
         Overrides::default().listen_addr(new_addr()).endpoints(vec![a.addr().to_owned()]);
-    let b = opened(&places[1], &overrides).await;
+    let b = opened(&data_dirs[1], &overrides).await;
     for node in [&a, &b] {
         recorded(&a.client(), node, node.addr()).await;
     }
-    (a, b, places[2].clone())
+    (a, b, data_dirs[2].clone())
 }
 
 /// The certificates with the new host names must have the keys that the third member knows.
@@ -127,8 +127,8 @@ async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
 #[ignore = "slow"]
 async fn member_that_was_off_while_the_others_moved_returns() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b, place) = moved_without_one(dir.path()).await;
-    let c = opened(&place, &Overrides::default()).await;
+    let (a, b, data_dir) = moved_without_one(dir.path()).await;
+    let c = opened(&data_dir, &Overrides::default()).await;
     writable(&c.client()).await;
     shut_down([a, b, c]).await;
 }
@@ -138,14 +138,14 @@ async fn member_that_was_off_while_the_others_moved_returns() {
 #[ignore = "slow"]
 async fn member_that_was_off_returns_with_one_address_after_a_rotation() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b, place) = moved_without_one(dir.path()).await;
+    let (a, b, data_dir) = moved_without_one(dir.path()).await;
     let client = a.client();
     client.trust(CaRequest::Rotate { new: None, deadline: 1, stolen: false }).await.unwrap();
     eventually("the rotation completes", async || {
         client.ca_status().await.ok()?.rotation.is_none().then_some(())
     })
     .await;
-    let c = opened(&place, &Overrides::default().endpoints(vec![b.addr().to_owned()])).await;
+    let c = opened(&data_dir, &Overrides::default().endpoints(vec![b.addr().to_owned()])).await;
     writable(&c.client()).await;
     drop(client);
     shut_down([a, b, c]).await;
@@ -199,9 +199,9 @@ async fn a_wrong_address_does_not_cut_a_member_off() {
     assert!(error.contains("responds and votes"), "{error}");
 
     // This member has to connect to the other one again, and then depends on it for a quorum.
-    let place = c.data_dir().to_owned();
+    let data_dir = c.data_dir().to_owned();
     c.shutdown().await.unwrap();
-    let c = opened(&place, &Overrides::default()).await;
+    let c = opened(&data_dir, &Overrides::default()).await;
     writable(&c.client()).await;
     a.shutdown().await.unwrap();
     writable(&c.client()).await;

@@ -243,7 +243,7 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     let configs = disks.map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
 
     let [first, second, third] = cluster_of(configs).await.try_into().unwrap();
-    let (one, place) =
+    let (one, data_dir) =
         (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
 
     free[1].store(0, Ordering::Relaxed);
@@ -263,7 +263,7 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
 
     // After a restart with low disk space, the member raises the alarm again.
     let full = tuning().disk_reserve_bytes(u64::MAX).free_space(FreeSpace::Custom(Arc::new(|| 0)));
-    let third = Node::open(&place, Overrides::default(), full).await.unwrap();
+    let third = Node::open(&data_dir, Overrides::default(), full).await.unwrap();
     short(&one, 1).await;
     assert_eq!(one.put("k", "w").await.unwrap_err(), rejection);
 

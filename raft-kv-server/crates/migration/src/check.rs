@@ -14,7 +14,7 @@ use rustix::fs::{Access, access, statvfs};
 use crate::errors::{failed, unusable};
 use crate::etcd_dir::DATABASE;
 use crate::restore::{ClusterFromEtcd, stage_database};
-use crate::snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
+use crate::snapshot::{EtcdMember, EtcdProcess, EtcdSnapshot, log_end, members_of, v2_warning};
 
 /// The free space that a member needs besides the converted data, in bytes.
 const SPARE_BYTES: u64 = 256 * 1024 * 1024;
@@ -62,8 +62,8 @@ impl ConversionCheck {
 
     /// Checks that the other members would find this one, which advertises `addr`.
     fn check_members(&mut self, member: &Path, snapshot: &Path, addr: &str) -> Result<(), String> {
-        let end =
-            log_end(member, true).map_err(|why| format!("etcd's log can't be read: {why}"))?;
+        let end = log_end(member, EtcdProcess::Running)
+            .map_err(|why| format!("etcd's log can't be read: {why}"))?;
         self.warnings.extend(v2_warning(member, &end));
 
         let etcd_members = members_of(snapshot, &end).map_err(|error| error.to_string())?;

@@ -30,7 +30,7 @@ use crate::choose_directory::{EtcdDirectory, choose_directory, is_restored_major
 use crate::errors::unusable;
 use crate::etcd_dir::{DATABASE, EtcdDataDir};
 use crate::restore::stage_database;
-use crate::snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of, v2_warning};
+use crate::snapshot::{EtcdMember, EtcdProcess, EtcdSnapshot, log_end, members_of, v2_warning};
 
 /// The pause between two rounds of questions to the other members.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -130,7 +130,7 @@ impl Conversion {
     fn read(&self, scope: ConversionScope) -> Result<(EtcdSnapshot, EtcdDirectory), RestoreError> {
         let original = self.data_dir.etcd_data_path();
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
-        let end = log_end(&original, false).map_err(|why| {
+        let end = log_end(&original, EtcdProcess::Stopped).map_err(|why| {
             self.refusal(&format!(
                 "its log can't be read: {why}; after a crash, start etcd once, and stop it with \
                  SIGTERM"

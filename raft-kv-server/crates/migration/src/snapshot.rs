@@ -220,9 +220,16 @@ fn numbered_files(dir: &Path, extension: &str) -> Result<Vec<(PathBuf, u64)>, St
     Ok(files)
 }
 
+/// Whether etcd may be writing to its directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EtcdProcess {
+    Running,
+    Stopped,
+}
+
 /// Reads the write-ahead log in etcd's directory `member`. While etcd is running, the end is not
 /// exact, and an incomplete record is not an error.
-pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String> {
+pub(crate) fn log_end(member: &Path, etcd: EtcdProcess) -> Result<WalEnd, String> {
     let files = numbered_files(&member.join("wal"), ".wal")?;
     let (newest, _) = files.last().ok_or("it has no files")?;
 
@@ -234,10 +241,10 @@ pub(crate) fn log_end(member: &Path, is_running: bool) -> Result<WalEnd, String>
             Ok(()) => {}
             // etcd may no longer need this file. The next file says where it begins.
             Err(_) if path != newest => end = None,
-            Err(FormatError::Io(failure)) if !is_running => {
+            Err(FormatError::Io(failure)) if etcd == EtcdProcess::Stopped => {
                 return Err(format!("{}: {}", path.display(), failure.why));
             }
-            Err(_) if !is_running => {
+            Err(_) if etcd == EtcdProcess::Stopped => {
                 return Err(format!("{} has a damaged or incomplete record", path.display()));
             }
             Err(_) => {}

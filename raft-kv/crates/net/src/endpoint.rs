@@ -417,7 +417,7 @@ async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
 
         let from = incoming.remote_address().ip();
         let is_known = listener.known.contains(from, incoming.local_ip());
-        let Some(handshake_slot) = listener.handshakes.try_take(source_of(from), 1, is_known)
+        let Some(handshake_slot) = listener.handshakes.try_take_as(source_of(from), 1, is_known)
         else {
             if let Some(omitted) = IGNORED.admit() {
                 tracing::warn!(%from, omitted, "delayed a connection: too many handshakes are in \
@@ -553,7 +553,7 @@ impl ConnectionAcceptor {
         role: Option<Role>,
     ) -> Option<ConnectionSlot> {
         let Some(role) = role else {
-            let permit = self.joining.try_take(source_of(from), 1, false)?;
+            let permit = self.joining.try_take(source_of(from), 1)?;
             return Some(ConnectionSlot::Joining { _place: permit });
         };
         if matches!(purpose, ConnectionPurpose::Peer | ConnectionPurpose::Bulk) {

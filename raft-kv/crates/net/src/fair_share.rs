@@ -58,7 +58,12 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
 
     /// Takes `amount` from the budget. Returns `None` if the caller would then hold more than was
     /// free before this call.
-    pub fn try_take(
+    pub fn try_take(self: &Arc<Self>, caller: K, amount: usize) -> Option<BudgetShare<K>> {
+        self.try_take_as(caller, amount, false)
+    }
+
+    /// Like [`try_take`](Self::try_take), but a `privileged` caller can also use the reserved part.
+    pub fn try_take_as(
         self: &Arc<Self>,
         caller: K,
         amount: usize,
@@ -78,7 +83,7 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     ) -> Option<BudgetShare<K>> {
         std::iter::successors(Some(most), |amount| Some(amount / 2))
             .take_while(|amount| *amount >= least.max(1))
-            .find_map(|amount| self.try_take(caller, amount, false))
+            .find_map(|amount| self.try_take(caller, amount))
     }
 
     /// Returns the size of the budget, excluding borrowed memory.
@@ -357,7 +362,7 @@ mod tests {
         caller: u32,
         privileged: bool,
     ) -> Vec<BudgetShare<u32>> {
-        std::iter::from_fn(|| budget.try_take(caller, 1, privileged)).collect()
+        std::iter::from_fn(|| budget.try_take_as(caller, 1, privileged)).collect()
     }
 
     #[test]
@@ -366,7 +371,7 @@ mod tests {
         let mut floods = vec![flood(&budget, 0, false)];
         assert_eq!(floods[0].len(), 500);
         for caller in 1..9 {
-            assert!(budget.try_take(1000, 1, false).is_some(), "locked out by {caller} callers");
+            assert!(budget.try_take(1000, 1).is_some(), "locked out by {caller} callers");
             floods.push(flood(&budget, caller, false));
         }
         drop(floods);
@@ -378,28 +383,27 @@ mod tests {
     #[test]
     fn reserved_part_is_left_to_privileged_callers() {
         let budget = FairBudget::new(100, 10);
-        let mut used: Vec<_> =
-            (0..1000).filter_map(|caller| budget.try_take(caller, 1, false)).collect();
+        let mut used: Vec<_> = (0..1000).filter_map(|caller| budget.try_take(caller, 1)).collect();
         assert_eq!(used.len(), 90);
-        used.extend(budget.try_take(0, 1, true));
+        used.extend(budget.try_take_as(0, 1, true));
         assert_eq!(used.len(), 91);
-        used.extend((1000..2000).filter_map(|caller| budget.try_take(caller, 1, true)));
+        used.extend((1000..2000).filter_map(|caller| budget.try_take_as(caller, 1, true)));
         assert_eq!(budget.used(), 100);
     }
 
     #[test]
     fn share_grows_and_shrinks_within_the_budget() {
         let budget = FairBudget::new(100, 0);
-        let mut one = budget.try_take(1, 10, false).unwrap();
+        let mut one = budget.try_take(1, 10).unwrap();
         assert!(one.resize(50), "half of the budget");
-        assert!(!one.resize(51) && budget.try_take(1, 1, false).is_none());
+        assert!(!one.resize(51) && budget.try_take(1, 1).is_none());
         assert_eq!(one.amount(), 50);
         assert_eq!(budget.used(), 50);
-        let other = budget.try_take(2, 50, false).unwrap();
+        let other = budget.try_take(2, 50).unwrap();
         assert!(one.resize(5), "less is always possible");
         drop(other);
         assert_eq!(budget.used(), 5);
-        assert!(budget.try_take(1, 0, false).is_some());
+        assert!(budget.try_take(1, 0).is_some());
     }
 
     #[test]

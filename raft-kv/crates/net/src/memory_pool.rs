@@ -146,7 +146,7 @@ impl MemoryPool {
         bytes: usize,
     ) -> Option<ConnectionMemory> {
         // Operators on a member's machine use the member's certificate, so they also get through.
-        self.connections.try_take((source_of(from), role), bytes, role.is_member())
+        self.connections.try_take_as((source_of(from), role), bytes, role.is_member())
     }
 
     /// Reserves a receive window of at most `largest` bytes for a connection of `node`. Returns
@@ -186,7 +186,7 @@ mod tests {
 
     /// Lets many callers take all that they can get.
     fn exhaust(share: &Arc<FairBudget<NodeId>>) -> Vec<BudgetShare<NodeId>> {
-        let take_all = |node| from_fn(move || share.try_take(NodeId(node), MIB, false));
+        let take_all = |node| from_fn(move || share.try_take(NodeId(node), MIB));
         (1..100).flat_map(take_all).collect()
     }
 
@@ -207,9 +207,9 @@ mod tests {
     fn repaying_a_loan_does_not_give_away_the_part_for_members() {
         let pool = pool();
         let _requests = exhaust(&pool.requests);
-        drop(pool.requests.try_take(NodeId(0), MIB, true).unwrap());
+        drop(pool.requests.try_take_as(NodeId(0), MIB, true).unwrap());
         let _streams = exhaust(&pool.streams);
-        assert!(pool.requests.try_take(NodeId(0), 2 * MIB, true).is_some());
+        assert!(pool.requests.try_take_as(NodeId(0), 2 * MIB, true).is_some());
     }
 
     #[tokio::test(start_paused = true)]

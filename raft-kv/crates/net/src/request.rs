@@ -65,7 +65,7 @@ fn reserve(
     peer: Identity,
     bytes: usize,
 ) -> Option<BudgetShare<NodeId>> {
-    share.try_take(peer.node, bytes, peer.role.is_member())
+    share.try_take_as(peer.node, bytes, peer.role.is_member())
 }
 
 /// The error for a client that has used up its share of the memory for requests.

@@ -41,11 +41,11 @@ fn loaded_by(task: &Task) -> Option<NodeId> {
 
 impl CachedTasks {
     pub fn get(&self, id: &str) -> Option<&Task> {
-        self.by_id.get(id).map(|place| &self.all[*place])
+        self.by_id.get(id).map(|position| &self.all[*position])
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Task> {
-        self.by_id.values().map(|place| &self.all[*place])
+        self.by_id.values().map(|position| &self.all[*position])
     }
 
     pub fn services(&self) -> impl Iterator<Item = &String> {
@@ -54,13 +54,15 @@ impl CachedTasks {
 
     pub fn of_service(&self, service: &str) -> Vec<&Task> {
         let slots = self.by_service.get(service).into_iter().flat_map(|tasks| &tasks.slots);
-        let mut tasks = Vec::from_iter(slots.map(|(_, place)| &self.all[*place]));
+        let mut tasks = Vec::from_iter(slots.map(|(_, position)| &self.all[*position]));
         tasks.sort_by_key(|task| (task.slot, &task.id));
         tasks
     }
 
     pub fn of_worker(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.by_worker.range((worker, 0)..=(worker, usize::MAX)).map(|(_, place)| &self.all[*place])
+        self.by_worker
+            .range((worker, 0)..=(worker, usize::MAX))
+            .map(|(_, position)| &self.all[*position])
     }
 
     pub fn load(&self, worker: NodeId) -> usize {

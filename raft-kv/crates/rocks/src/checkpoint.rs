@@ -68,14 +68,14 @@ impl StateDb {
         shared.check(&old)?;
 
         // Open the copy before installing it, because a damaged copy must not replace a good state.
-        drop(shared.setup.open(with, false)?);
+        drop(shared.setup.open(with)?);
         make_private_dir(with)?;
 
         let generation = old.generation + 1;
         // If a step fails from here on, either of the two states may be found at the next start, so
         // the store must be marked as failed.
         let installed = install(with, &shared.dir, generation).and_then(|db_dir| {
-            let db = shared.setup.open(&db_dir, false)?;
+            let db = shared.setup.open(&db_dir)?;
             Ok(Database::new(db, db_dir, generation))
         });
         let new = installed.map_err(|failure| shared.fail(failure))?;

@@ -148,13 +148,19 @@ impl DatabaseSetup {
         Self { options, cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0) }
     }
 
-    /// Opens the database in `dir`. Creates one only if `create` is set.
-    pub(crate) fn open(&self, dir: &Path, create: bool) -> Result<DB, StorageFailure> {
+    /// Creates a database in `dir`.
+    pub(crate) fn create(&self, dir: &Path) -> Result<DB, StorageFailure> {
         let mut options = self.database();
-        options.create_if_missing(create);
-        if !create {
-            reject_unknown_tables(&options, dir)?;
-        }
+        options.create_if_missing(true);
+        DB::open_cf_descriptors(&options, dir, self.tables())
+            .map_err(|error| open_failed(dir, &error))
+    }
+
+    /// Opens the existing database in `dir`.
+    pub(crate) fn open(&self, dir: &Path) -> Result<DB, StorageFailure> {
+        let mut options = self.database();
+        options.create_if_missing(false);
+        reject_unknown_tables(&options, dir)?;
         DB::open_cf_descriptors(&options, dir, self.tables())
             .map_err(|error| open_failed(dir, &error))
     }

@@ -106,7 +106,7 @@ impl StateDb {
             None => create_first(dir, &setup)?,
         };
         let db_dir = generation_dir(dir, generation);
-        let db = setup.open(&db_dir, false)?;
+        let db = setup.open(&db_dir)?;
         reject_incomplete_files(&db, &db_dir)?;
 
         // Only now that RocksDB holds its lock is it certain that no other process is using the
@@ -706,7 +706,7 @@ fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure
             .map_err(|error| io_failed(&unfinished, "removing", &error))?;
     }
     make_private_dir(&unfinished)?;
-    drop(setup.open(&unfinished, true)?);
+    drop(setup.create(&unfinished)?);
     install(&unfinished, dir, 1)?;
     Ok(1)
 }

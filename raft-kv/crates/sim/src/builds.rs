@@ -144,7 +144,7 @@ impl Upgrader {
         self.counts.add(if next { "hosts upgraded" } else { "hosts downgraded" }, 1);
 
         cluster.install_build(host, next);
-        if self.random.random_bool(0.3) { cluster.crash(host, false) } else { cluster.stop(host) }
+        if self.random.random_bool(0.3) { cluster.kill_process(host) } else { cluster.stop(host) }
     }
 
     /// Sends a member a command that the next build introduced, once the member runs that build.
@@ -175,7 +175,7 @@ mod tests {
 
     fn upgrade(cluster: &mut Cluster, host: HostId, next: bool) -> Vec<ClusterEvent> {
         cluster.install_build(host, next);
-        cluster.crash(host, false);
+        cluster.kill_process(host);
         cluster.restart(host, Duration::from_millis(100));
         run(cluster, 8)
     }
@@ -207,9 +207,9 @@ mod tests {
         let mut cluster = Cluster::new(6, ClusterOptions::default());
         run(&mut cluster, 20);
         (0..3).for_each(|host| cluster.install_build(host, true));
-        cluster.crash(0, false);
-        cluster.crash(1, false);
-        cluster.crash(2, false);
+        cluster.kill_process(0);
+        cluster.kill_process(1);
+        cluster.kill_process(2);
         cluster.restart(0, Duration::ZERO);
         cluster.restart(1, Duration::ZERO);
         run(&mut cluster, 15);

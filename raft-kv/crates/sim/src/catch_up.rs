@@ -51,7 +51,7 @@ pub(crate) fn check(seed: u64) -> CheckResult {
     let [behind, next] = [1, 2].map(|offset| (leader + offset) % 3);
 
     // The real transport reports the broken connection, so the leader stops sending entries.
-    cluster.crash(behind, false);
+    cluster.kill_process(behind);
     let report = EngineInput::Unreachable(cluster.hosts()[behind].id());
     cluster.scheduler.after(STEP, ScheduledEvent::Input(cluster.hosts()[leader].id(), report));
     write(&mut cluster, leader, values, value_bytes, false)?;
@@ -62,7 +62,7 @@ pub(crate) fn check(seed: u64) -> CheckResult {
     let (began, sent_before) = (cluster.now(), cluster.network().counts().bulk_bytes);
     cluster.restart(behind, Duration::ZERO);
     cluster.run_for(Duration::from_secs(1), &mut Vec::new());
-    cluster.crash(next, false);
+    cluster.kill_process(next);
     write(&mut cluster, leader, 1, 1, has_reader)?;
 
     let missed = (values * value_bytes) as f64;

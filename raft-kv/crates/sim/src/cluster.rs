@@ -544,10 +544,20 @@ impl Cluster {
         process.hub.progress(key.id)
     }
 
-    /// Kills a process. If `power` is set, its host also loses power.
-    pub fn crash(&mut self, host: HostId, power: bool) {
+    /// Kills the process on `host`. Its writes survive, even if they were not synced.
+    pub fn kill_process(&mut self, host: HostId) {
+        self.crash(host, false);
+    }
+
+    /// Cuts the power of `host`, which may lose the writes that were not synced.
+    pub fn cut_power(&mut self, host: HostId) {
+        self.crash(host, true);
+    }
+
+    /// Kills the process on `host`, which also loses power if `loses_power` is set.
+    pub fn crash(&mut self, host: HostId, loses_power: bool) {
         if self.hosts[host].runs() {
-            self.end(host, power, StopReason::Crashed);
+            self.end(host, loses_power, StopReason::Crashed);
         }
     }
 
@@ -570,7 +580,7 @@ impl Cluster {
     /// Kills a process and restores the log's segments from an old disk image, but not the marker
     /// beside them.
     pub fn restore_log(&mut self, host: HostId, image: &DiskImage) {
-        self.crash(host, true);
+        self.cut_power(host);
         self.hosts[host].disk =
             self.hosts[host].disk.restore_files(image, |name| name.starts_with("segment"));
     }
@@ -617,7 +627,7 @@ impl Cluster {
 
     /// Cuts the power of a host and empties its disk. The host joins the cluster again.
     pub fn lose_disk(&mut self, host: HostId) {
-        self.crash(host, true);
+        self.cut_power(host);
         self.lose(host);
     }
 

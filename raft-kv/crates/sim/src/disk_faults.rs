@@ -34,7 +34,7 @@ impl Nemesis {
             }
             Fault::LostSegment => {
                 cluster.mark_disk_damaged(host);
-                cluster.crash(host, true);
+                cluster.cut_power(host);
                 let names = written(cluster.hosts()[host].disk(), "segment");
                 if names.is_empty() {
                     return true;
@@ -52,7 +52,7 @@ impl Nemesis {
                 }
                 cluster.mark_disk_damaged(host);
                 if self.random.random_bool(0.7) {
-                    cluster.crash(host, true);
+                    cluster.cut_power(host);
                 }
             }
             _ => {
@@ -71,7 +71,7 @@ impl Nemesis {
                 }
                 cluster.mark_disk_damaged(host);
                 if self.random.random_bool(0.7) {
-                    cluster.crash(host, true);
+                    cluster.cut_power(host);
                 }
             }
         }

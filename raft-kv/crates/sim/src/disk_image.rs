@@ -53,7 +53,7 @@ impl Cluster {
         let promised = engines.map(|engine| engine.promise_of(id)).max().unwrap_or_default();
         self.hosts[host].known_progress =
             Some(KnownProgress { incarnation: 0, promised, processes });
-        self.crash(host, true);
+        self.cut_power(host);
     }
 
     /// Copies a member's disk.
@@ -110,7 +110,7 @@ impl Cluster {
             }
         }
 
-        self.crash(host, true);
+        self.cut_power(host);
         let member = &mut self.hosts[host];
         member.disk_damaged = true;
         member.disk = member.disk.restore(&image.disk);

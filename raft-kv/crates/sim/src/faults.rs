@@ -196,7 +196,7 @@ impl Nemesis {
         }
         for host in std::mem::take(&mut self.odd_clocks) {
             // A clock's rate can only be corrected while the process is stopped.
-            cluster.crash(host, false);
+            cluster.kill_process(host);
             cluster.set_speed(host, Speed::default());
         }
 
@@ -346,10 +346,10 @@ impl Nemesis {
         let mut duration = Duration::ZERO;
 
         match fault {
-            Fault::Kill => cluster.crash(host, false),
+            Fault::Kill => cluster.kill_process(host),
             Fault::KillLeader => cluster.crash(leader, self.random.random_bool(0.5)),
-            Fault::PowerCut => cluster.crash(host, true),
-            Fault::PowerCutAll => running.iter().for_each(|host| cluster.crash(*host, true)),
+            Fault::PowerCut => cluster.cut_power(host),
+            Fault::PowerCutAll => running.iter().for_each(|host| cluster.cut_power(*host)),
             Fault::KillSome => {
                 for host in running {
                     if self.random.random_bool(0.6) {
@@ -361,7 +361,7 @@ impl Nemesis {
                 let operations = self.random.random_range(0..6);
                 cluster.hosts()[host].disk().cut_power_after(operations);
             }
-            Fault::KillAll => running.iter().for_each(|host| cluster.crash(*host, false)),
+            Fault::KillAll => running.iter().for_each(|host| cluster.kill_process(*host)),
             Fault::PauseAll => running.iter().for_each(|host| self.pause(cluster, *host)),
             Fault::Pause => self.pause(cluster, host),
             Fault::PauseLeader => self.pause(cluster, leader),
@@ -458,7 +458,7 @@ impl Nemesis {
                 // After a restart, the other members may record the next incarnation, which also
                 // reveals the image.
                 if self.random.random_bool(0.7) {
-                    cluster.crash(host, false);
+                    cluster.kill_process(host);
                 }
                 let pause = Duration::from_millis(self.random.random_range(200..8000));
                 next = Some((pause, RunTimer::OldImage(host)));
@@ -476,7 +476,7 @@ impl Nemesis {
             }
             Fault::ClockRate => {
                 let far = if self.random.random_bool(0.5) { FASTEST } else { SLOWEST };
-                cluster.crash(host, false);
+                cluster.kill_process(host);
                 cluster.set_speed(host, Speed { clock: far, ..Speed::default() });
                 self.odd_clocks.insert(host);
             }

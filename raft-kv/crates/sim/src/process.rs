@@ -198,6 +198,11 @@ impl Cluster {
         self.happened.push(ClusterEvent::Stopped(host, why));
     }
 
+    /// Ends the process on a host that keeps its power.
+    fn end_process(&mut self, host: HostId, why: StopReason) {
+        self.end(host, false, why);
+    }
+
     pub(crate) fn failed(&mut self, host: HostId, failed: StorageFailure) {
         let off = self.hosts[host].disk.is_off();
         self.hosts[host].detected_damage = self.hosts[host]
@@ -276,7 +281,7 @@ impl Cluster {
         if turned_away {
             self.counts.removals_noticed += 1;
             self.hosts[host].member = false;
-            self.end(host, false, StopReason::Removed);
+            self.end_process(host, StopReason::Removed);
         }
     }
 
@@ -344,13 +349,13 @@ impl Cluster {
                 // The log says that this member was removed, so it stops at once.
                 self.counts.removals_noticed += 1;
                 self.hosts[host].member = false;
-                return self.end(host, false, StopReason::Removed);
+                return self.end_process(host, StopReason::Removed);
             }
         }
 
         if let Some(older) = effects.stale_directory {
             self.lose(host);
-            return self.end(host, false, StopReason::Older(older));
+            return self.end_process(host, StopReason::Older(older));
         }
 
         for (to, frame) in effects.frames {
@@ -408,7 +413,7 @@ impl Cluster {
         if effects.stopped {
             // A graceful stop flushes the state.
             self.hosts[host].store.flush().expect("the in-memory store does not fail");
-            self.end(host, false, StopReason::Clean);
+            self.end_process(host, StopReason::Clean);
         }
     }
 

@@ -480,8 +480,8 @@ impl Successor {
     ) -> CheckResult {
         let begun = self.cluster.now();
         self.managers = has_managers.then(|| Managers::new(&self.cluster));
-        for (place, gone) in returning.into_iter().enumerate() {
-            self.cluster.replace_host(place + 1, gone);
+        for (position, gone) in returning.into_iter().enumerate() {
+            self.cluster.replace_host(position + 1, gone);
         }
         self.run(begun + Duration::from_secs(2))?;
 

@@ -303,8 +303,8 @@ impl SeedRun {
         let bandwidth = pick(&mut stream(self.seed, "bandwidth"), &BANDWIDTHS);
         self.cluster.network().set_bandwidth(bandwidth.expect("the list is not empty"));
 
-        for (place, _) in self.workload_timers.clone().iter().enumerate() {
-            self.cluster.timer(Duration::from_millis(300 + 10 * place as u64), place as u64);
+        for (position, _) in self.workload_timers.clone().iter().enumerate() {
+            self.cluster.timer(Duration::from_millis(300 + 10 * position as u64), position as u64);
         }
         self.start_timer(Duration::ZERO, RunTimer::Probe);
         self.form()?;

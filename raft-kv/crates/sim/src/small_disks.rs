@@ -151,7 +151,7 @@ impl Scenario {
         let absent = self.random.random_range(0..HOSTS);
         let id = self.cluster.hosts()[absent].id();
         self.crash_rate = 0.0;
-        self.cluster.crash(absent, false);
+        self.cluster.kill_process(absent);
         self.run_for(REQUEST_TIMEOUT)?;
 
         // With large disks, the others keep their logs. Otherwise, the member needs a snapshot.

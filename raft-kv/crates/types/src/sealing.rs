@@ -202,13 +202,13 @@ wire_enum!(SecretLocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResealedSecret {
     /// Where the secret is stored.
-    pub place: SecretLocation,
+    pub location: SecretLocation,
     /// The secret as it was read.
     pub old: SealedSecret,
     /// The same secret, sealed with the active key.
     pub new: SealedSecret,
 }
-wire_struct!(ResealedSecret { place, old, new });
+wire_struct!(ResealedSecret { location, old, new });
 
 /// The hash of a user's password.
 ///

@@ -335,11 +335,19 @@ const GRACE: Duration = Duration::from_millis(400);
 /// Interval between checks of the open connections for certificates that have expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Selects the untrusted connections that are closed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Untrusted {
+    RemovedNodes,
+    /// This includes connections whose certificate no longer leads to a trusted root.
+    All,
+}
+
 impl MemberContext {
     /// Closes connections of removed nodes now. Connections that are no longer trusted are closed
     /// after [`GRACE`], so that nodes with a newer certificate can reconnect first.
     pub(crate) fn recheck(self: &Arc<Self>, endpoint: &Endpoint) {
-        self.close_untrusted(endpoint, false);
+        self.close_untrusted(endpoint, Untrusted::RemovedNodes);
 
         // Weak references, so that this task does not keep a stopped node alive.
         let member = Arc::downgrade(self);
@@ -348,14 +356,13 @@ impl MemberContext {
         tokio::spawn(async move {
             tokio::time::sleep(GRACE).await;
             if let (Some(member), Some(endpoint)) = (member.upgrade(), endpoint.upgrade()) {
-                member.close_untrusted(&endpoint, true);
+                member.close_untrusted(&endpoint, Untrusted::All);
             }
         });
     }
 
-    /// Closes the connections of removed nodes, and with `checks_chains` all whose certificate no
-    /// longer leads to a trusted root.
-    fn close_untrusted(&self, endpoint: &Endpoint, checks_chains: bool) {
+    /// Closes open connections that a new handshake would reject.
+    fn close_untrusted(&self, endpoint: &Endpoint, which: Untrusted) {
         static CLOSED: LogLimit = LogLimit::new();
         let rejoining = self.rejoining.lock().clone();
         let live = endpoint.live();
@@ -366,7 +373,9 @@ impl MemberContext {
             // A member that rejoins is removed under its old ID, and still waits for its new one.
             let is_rejoining =
                 info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node);
-            is_rejoining || (!checks_chains && live.standing(&identity) != NodeStanding::Removed)
+            is_rejoining
+                || (which == Untrusted::RemovedNodes
+                    && live.standing(&identity) != NodeStanding::Removed)
         };
 
         let ended = endpoint.recheck(keep_open);

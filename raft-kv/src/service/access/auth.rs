@@ -33,6 +33,7 @@ use super::token_uses::{TokenInUse, TokenUses};
 use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
 use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES};
 use crate::member::clock::now_millis;
+use crate::member::consistency::Consistency;
 use crate::member::context::MemberContext;
 
 /// The bcrypt cost of new hashes. Each increment doubles the time that a check takes.
@@ -81,14 +82,16 @@ pub(crate) fn read_authorized<R>(
     view: &dyn StateView,
     caller: &Caller,
     permission: &AccessRequest,
-    linearizable: bool,
+    consistency: Consistency,
     read: impl FnOnce() -> StateResult<R>,
 ) -> StateResult<R> {
     if let Err(rejection) = authorize(view, caller, permission)? {
         return Ok(Err(rejection));
     }
 
-    if linearizable && let Err(rejection) = raft_kv_store::read::check_read(view)? {
+    if consistency == Consistency::Linearizable
+        && let Err(rejection) = raft_kv_store::read::check_read(view)?
+    {
         return Ok(Err(rejection));
     }
 

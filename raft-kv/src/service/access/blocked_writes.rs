@@ -39,7 +39,7 @@ impl BlockedWrites {
         timeout: &mut Duration,
     ) -> Result<(), Error> {
         let is_local = origin.node.is_none();
-        let share = self.budget.try_take(origin.node, OPEN_REQUEST_BYTES + size, is_local);
+        let share = self.budget.try_take_as(origin.node, OPEN_REQUEST_BYTES + size, is_local);
 
         // A member without a leader may never see the job end. Proposing the write again either
         // finds the next leader, or tells the client that there is none.

@@ -78,7 +78,7 @@ impl RequestQueue {
     }
 
     fn try_take(&self, node: Option<NodeId>, content: usize) -> Option<Share> {
-        self.budget.try_take(node, WAITING_REQUEST_BYTES + content, node.is_none())
+        self.budget.try_take_as(node, WAITING_REQUEST_BYTES + content, node.is_none())
     }
 }
 

@@ -10,6 +10,7 @@ use raft_kv_types::{Caller, DiffRequest, HistoryRequest, PointChange, UndoReques
 
 use crate::limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
+use crate::member::consistency::Consistency;
 use crate::member::context::MemberContext;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::costly_writes::too_many_skipped;
@@ -23,7 +24,13 @@ pub(crate) async fn history(
 ) -> ServiceResult {
     let page = origin.read_latest(member, timeout, move |view, caller| {
         let page = || read::changes(view, &request);
-        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+        read_authorized(
+            view,
+            caller,
+            &AccessRequest::Range(&request.range),
+            Consistency::Linearizable,
+            page,
+        )
     });
     page.await.map(|(header, page)| (header, Response::History(page)))
 }
@@ -36,7 +43,13 @@ pub(crate) async fn diff(
 ) -> ServiceResult {
     let page = origin.read_latest(member, timeout, move |view, caller| {
         let page = || read::diff(view, &request);
-        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+        read_authorized(
+            view,
+            caller,
+            &AccessRequest::Range(&request.range),
+            Consistency::Linearizable,
+            page,
+        )
     });
     page.await.map(|(header, page)| (header, Response::Diff(page)))
 }
@@ -51,17 +64,23 @@ pub(crate) async fn preview_undo(
     let disk_limit = member.runtime.disk_outlook().await?.limit;
 
     let preview = origin.read_latest(member, timeout, move |view, caller| {
-        read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
-            let preview = match read::preview_undo(view, &request)? {
-                Ok(preview) => preview,
-                rejected => return Ok(rejected),
-            };
+        read_authorized(
+            view,
+            caller,
+            &AccessRequest::Command(&undo),
+            Consistency::Linearizable,
+            || {
+                let preview = match read::preview_undo(view, &request)? {
+                    Ok(preview) => preview,
+                    rejected => return Ok(rejected),
+                };
 
-            // Check the undo as if its conflicts were accepted. The preview lists them, and the
-            // caller decides whether to overwrite them.
-            let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
-            Ok(dry_run(view, caller, &forced, disk_limit)?.map(|()| preview))
-        })
+                // Check the undo as if its conflicts were accepted. The preview lists them, and the
+                // caller decides whether to overwrite them.
+                let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
+                Ok(dry_run(view, caller, &forced, disk_limit)?.map(|()| preview))
+            },
+        )
     });
     preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
 }
@@ -87,7 +106,13 @@ pub(crate) async fn check_rollback(
 
     let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
         let check = || dry_run(view, caller, &rollback, disk_limit);
-        read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
+        read_authorized(
+            view,
+            caller,
+            &AccessRequest::Command(&rollback),
+            Consistency::Linearizable,
+            check,
+        )
     });
     checked.await.map(|(header, ())| (header, Response::Done))
 }

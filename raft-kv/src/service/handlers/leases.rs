@@ -10,6 +10,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{LeaseId, LeaseStatus};
 
 use crate::limits::MAX_RESPONSE_BYTES;
+use crate::member::consistency::Consistency;
 use crate::member::context::MemberContext;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
@@ -40,7 +41,13 @@ pub(crate) async fn time_to_live(
         let _reserved = responses.reserve(origin, MAX_RESPONSE_BYTES, timeout).await?;
         let keys = origin.read_latest(member, timeout, move |view, caller| {
             let keys = || raft_kv_store::read::lease_keys(view, id);
-            read_authorized(view, caller, &AccessRequest::LeaseKeys(id), false, keys)
+            read_authorized(
+                view,
+                caller,
+                &AccessRequest::LeaseKeys(id),
+                Consistency::Serializable,
+                keys,
+            )
         });
         status.keys = keys.await?.1;
     }
@@ -69,15 +76,15 @@ pub(crate) async fn list(
 ) -> ServiceResult {
     let _reserved = responses.reserve(origin, MAX_RESPONSE_BYTES, timeout).await?;
     let leases = origin.read_latest(member, timeout, |view, caller| {
-        read_authorized(view, caller, &AccessRequest::Leases, false, || {
+        read_authorized(view, caller, &AccessRequest::Leases, Consistency::Serializable, || {
             raft_kv_store::read::leases(view).map(Ok)
         })
     });
     let (header, mut leases) = leases.await?;
 
-    let places: HashMap<LeaseId, usize> =
+    let positions: HashMap<LeaseId, usize> =
         member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
-    leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
+    leases.sort_by_key(|(id, ttl)| (positions.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
     Ok((
         header,
         Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect()),

@@ -19,6 +19,7 @@ use raft_kv_types::{
 use crate::limits::{
     MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
 };
+use crate::member::consistency::Consistency;
 use crate::member::read_limiter::{read_large, read_state};
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
@@ -178,7 +179,7 @@ fn read_range<K: KeyCollector>(
     let read = || raft_kv_store::read::range_counted(view, request, &mut known, max_bytes);
 
     let before = needs_count(request).then(|| view.skipped());
-    let found = read_authorized(view, caller, &access, !request.serializable, read)?;
+    let found = read_authorized(view, caller, &access, Consistency::of(request), read)?;
     let skipped = before.map_or(0, |before| view.skipped().saturating_sub(before));
     Ok(found
         .map(|(revision, response)| (revision, response, ScanNotes { skipped, updated: known })))
@@ -202,7 +203,7 @@ impl Service {
     ) -> Result<(Header, RangeResponse<K>), Error> {
         request.validate()?;
         // For a linearizable read, this waits for the read index.
-        self.member.ready_to_read(!request.serializable, timeout).await?;
+        self.member.ready_to_read(Consistency::of(&request), timeout).await?;
 
         let read_within = |max_bytes| self.counted(origin, &request, max_bytes, timeout);
         let (revision, response) = if large == LargeRange::Streamed && request.comes_in_order() {
@@ -264,13 +265,13 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeMeasure), Error> {
         check_streamed(&request)?;
-        self.member.ready_to_read(!request.serializable, timeout).await?;
+        self.member.ready_to_read(Consistency::of(&request), timeout).await?;
         let caller = self.access.resolve_origin(origin, timeout).await?.caller;
 
         let read = move |view: &dyn StateView| {
             let access = AccessRequest::Range(&request.range);
             let measure = || raft_kv_store::read::measure(view, &request, weigh);
-            read_authorized(view, &caller, &access, !request.serializable, measure)
+            read_authorized(view, &caller, &access, Consistency::of(&request), measure)
         };
         let (revision, measured) =
             read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read)
@@ -286,12 +287,12 @@ impl Service {
         timeout: Duration,
     ) -> Result<(LocalRange, RangeCursor), Error> {
         check_streamed(&request)?;
-        self.member.ready_to_read(!request.serializable, timeout).await?;
+        self.member.ready_to_read(Consistency::of(&request), timeout).await?;
         let caller = self.access.resolve_origin(origin, timeout).await?.caller;
 
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
-            read_authorized(view, &caller, &what, !request.serializable, || {
+            read_authorized(view, &caller, &what, Consistency::of(&request), || {
                 raft_kv_store::read::check_readable(view, &request)
             })
         };

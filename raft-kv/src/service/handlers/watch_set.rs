@@ -116,7 +116,7 @@ impl WatchSet {
         let KeyRange { key, end } = &request.range;
         let amount = 1 + (key.len() + end.len()) / limits::WATCHER_KEY_BYTES;
         let shares = &member.runtime.watches().shares;
-        let Some(share) = shares.try_take(self.node, amount, self.node.is_none()) else {
+        let Some(share) = shares.try_take_as(self.node, amount, self.node.is_none()) else {
             let what = "watches that fit into the setting `memory` of this member";
             return Err(Error::NotDone(NotDone::limit_reached(what)));
         };

@@ -26,14 +26,14 @@ pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
             "invalid endpoint {redacted:?}: {why}; expected HOST:PORT or https://HOST:PORT"
         ))
     };
-    let place = match given.split_once("://") {
-        Some(("https", place)) => place,
+    let host_and_port = match given.split_once("://") {
+        Some(("https", host_and_port)) => host_and_port,
         Some(("http", _)) => return Err(invalid("plain HTTP is not supported")),
         Some((scheme, _)) => return Err(invalid(&format!("unknown scheme {scheme:?}"))),
         None => given,
     };
 
-    let address = place.strip_suffix('/').unwrap_or(place);
+    let address = host_and_port.strip_suffix('/').unwrap_or(host_and_port);
     if address.contains(['/', '?', '#', '@']) || address.contains(char::is_whitespace) {
         return Err(invalid("it has more than a host and a port"));
     }

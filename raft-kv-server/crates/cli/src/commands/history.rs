@@ -372,19 +372,19 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
     let mut text = format!("{indent}{sign} {}", escape(&change.key));
 
     let parts = parts_of(change);
-    for Part { place, is_line, old, new } in parts.iter().take(MAX_PARTS) {
-        text += &match (place.as_str(), old, new) {
+    for Part { location, is_line, old, new } in parts.iter().take(MAX_PARTS) {
+        text += &match (location.as_str(), old, new) {
             ("", Some(old), Some(new)) => format!("\t{old} -> {new}"),
             ("", Some(only), None) | ("", None, Some(only)) => format!("\t{only}"),
             _ if *is_line => {
                 let line = |(sign, line): (char, &Option<String>)| {
-                    Some(format!("\n{indent}    {place:9} {sign} {}", line.as_ref()?))
+                    Some(format!("\n{indent}    {location:9} {sign} {}", line.as_ref()?))
                 };
                 [('-', old), ('+', new)].into_iter().filter_map(line).collect()
             }
             (_, old, new) => {
                 let [old, new] = [old, new].map(|side| side.as_deref().unwrap_or("(none)"));
-                format!("\n{indent}    {place}: {old} -> {new}")
+                format!("\n{indent}    {location}: {old} -> {new}")
             }
         };
     }

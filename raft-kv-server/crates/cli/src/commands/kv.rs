@@ -20,7 +20,7 @@ use crate::bytes_arg::{BytesEncoding, escape};
 use crate::connect::{connect, connect_without_leader};
 use crate::failure::Failure;
 use crate::output::state_keys::{hidden_note, is_hidden};
-use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
+use crate::output::{KvJson, Output, Values, kv_json, kvs_json, kvs_text};
 use raft_kv::history::Moment;
 
 /// The length of the largest value when every byte is escaped with four characters, as in `\x00`.
@@ -123,7 +123,10 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
     output.print(
         || PutJson {
             revision: header.revision,
-            prev: args.put.prev_kv.then(|| response.prev.as_ref().map(|prev| kv_json(prev, true))),
+            prev: args
+                .put
+                .prev_kv
+                .then(|| response.prev.as_ref().map(|prev| kv_json(prev, Values::Shown))),
         },
         || {
             let prev = response
@@ -186,7 +189,7 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
                 revision: header.revision,
                 count: response.count,
                 more: response.more,
-                kvs: kvs_json(&response.kvs, !request.keys_only),
+                kvs: kvs_json(&response.kvs, Values::of(&request)),
             },
             || get_text(&request, &response),
         )?;
@@ -220,7 +223,7 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
     let visible: Vec<_> =
         response.kvs.iter().filter(|kv| !is_hidden(&kv.key, &request.range)).cloned().collect();
     let mut text =
-        kvs_text(&visible, !request.keys_only) + &hidden_note(response.kvs.len() - visible.len());
+        kvs_text(&visible, Values::of(request)) + &hidden_note(response.kvs.len() - visible.len());
     if response.more {
         text.push_str(&format!(
             "# {} of {} keys, limited by --limit\n",
@@ -248,9 +251,9 @@ pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Fai
         || DeleteJson {
             revision: header.revision,
             deleted: response.deleted,
-            prevs: args.delete.prev_kv.then(|| kvs_json(&response.prevs, true)),
+            prevs: args.delete.prev_kv.then(|| kvs_json(&response.prevs, Values::Shown)),
         },
-        || format!("deleted {}\n{}", response.deleted, kvs_text(&response.prevs, true)),
+        || format!("deleted {}\n{}", response.deleted, kvs_text(&response.prevs, Values::Shown)),
     )
 }
 

@@ -43,16 +43,23 @@ pub fn summary(change: &KeyChange) -> Markup {
     html! { span class={ "status " (kind) } { (kind) } " " (name) }
 }
 
+/// Whether a difference says who has last changed its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Authors {
+    Shown,
+    Omitted,
+}
+
 /// The differences for the first changes. `all` is the total number of changes, including any that
 /// are not in the list.
-pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
+pub fn differences(changes: &[KeyChange], all: u64, authors: Authors) -> Markup {
     let visible = &changes[..changes.len().min(MAX_CHANGES)];
     let has_only_index = visible.iter().all(|change| is_index_key(&change.key));
     html! {
         @for change in visible.iter().filter(|change| has_only_index || !is_index_key(&change.key)) {
             section.change {
                 p { (summary(change)) }
-                @if with_authors && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }
+                @if authors == Authors::Shown && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }
                 (parts(change))
             }
         }
@@ -64,9 +71,9 @@ pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Marku
 pub fn parts(change: &KeyChange) -> Markup {
     let parts = parts_of(change);
     html! {
-        @for Part { place, old, new, .. } in parts.iter().take(MAX_PARTS) {
+        @for Part { location, old, new, .. } in parts.iter().take(MAX_PARTS) {
             .part {
-                @if !place.is_empty() { code { (text(place)) } }
+                @if !location.is_empty() { code { (text(location)) } }
                 @if let Some(old) = old { del { (text(old)) } }
                 @if let Some(new) = new { ins { (text(new)) } }
             }

@@ -13,7 +13,7 @@ use raft_kv::history::{
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::{KeyRange, Revision};
 
-use super::changes::{MAX_CHANGES, author, differences, summary};
+use super::changes::{Authors, MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
@@ -196,7 +196,7 @@ async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
             }
         }
         h2 { "Changes of " (scope.name()) }
-        (differences(&page.changes, 0, false))
+        (differences(&page.changes, 0, Authors::Omitted))
         @if page.changes.len() == MAX_CHANGES && page.next.is_some() { p.dim { "Only the first " (MAX_CHANGES) " keys are shown." } }
     })
 }
@@ -216,7 +216,7 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
         h1 { "Undo revision " (revision) }
         @if has_conflicts {
             p.notice.unsettled { (count(preview.conflicting_keys, "key")) " changed again. The undo overwrites these changes:" }
-            (differences(&preview.conflicts, preview.conflicting_keys, true))
+            (differences(&preview.conflicts, preview.conflicting_keys, Authors::Shown))
         }
         (kept_notice(preview.kept_keys))
         @if preview.keys == 0 {
@@ -229,7 +229,7 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
                 (input("Reason", "reason", &format!("undo of revision {revision}"), ""))
                 button.danger[has_conflicts].primary[!has_conflicts] { @if has_conflicts { "Overwrite and undo" } @else { "Undo" } }
             }
-            (differences(&preview.changes, preview.keys, false))
+            (differences(&preview.changes, preview.keys, Authors::Omitted))
         }
     })
 }
@@ -319,7 +319,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
                 }
             }
         }
-        (differences(&changes, keys, true))
+        (differences(&changes, keys, Authors::Shown))
     })
 }
 

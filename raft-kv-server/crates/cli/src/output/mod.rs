@@ -173,11 +173,25 @@ pub struct KvJson {
     lease: Option<String>,
 }
 
+/// Whether keys are printed with their values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Values {
+    Shown,
+    Omitted,
+}
+
+impl Values {
+    /// Returns what `request` has asked for.
+    pub fn of(request: &raft_kv::RangeRequest) -> Self {
+        if request.keys_only { Self::Omitted } else { Self::Shown }
+    }
+}
+
 /// A key-value pair in JSON.
-pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
+pub fn kv_json(kv: &KeyValue, values: Values) -> KvJson {
     let KeyValue { create_revision, mod_revision, version, .. } = *kv;
     let key = json::bytes("key", &kv.key);
-    let value = with_value.then(|| json::bytes("value", &kv.value));
+    let value = (values == Values::Shown).then(|| json::bytes("value", &kv.value));
     let fields = raft_kv::orchestration::describe(kv).and_then(|fields| fields.parse().ok());
 
     KvJson {
@@ -192,23 +206,22 @@ pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
 }
 
 /// Key-value pairs in JSON.
-pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Vec<KvJson> {
-    kvs.iter().map(|kv| kv_json(kv, with_value)).collect()
+pub fn kvs_json(kvs: &[KeyValue], values: Values) -> Vec<KvJson> {
+    kvs.iter().map(|kv| kv_json(kv, values)).collect()
 }
 
 /// Formats a key-value pair as a line of text. A tab separates the key from the value, and tabs
 /// within either are escaped.
-pub fn kv_text(kv: &KeyValue, with_value: bool) -> String {
-    if with_value {
-        format!("{}\t{}\n", escape(&kv.key), escape(&shown_value(kv)))
-    } else {
-        format!("{}\n", escape(&kv.key))
+pub fn kv_text(kv: &KeyValue, values: Values) -> String {
+    match values {
+        Values::Shown => format!("{}\t{}\n", escape(&kv.key), escape(&shown_value(kv))),
+        Values::Omitted => format!("{}\n", escape(&kv.key)),
     }
 }
 
 /// Key-value pairs as lines of text.
-pub fn kvs_text(kvs: &[KeyValue], with_value: bool) -> String {
-    kvs.iter().map(|kv| kv_text(kv, with_value)).collect()
+pub fn kvs_text(kvs: &[KeyValue], values: Values) -> String {
+    kvs.iter().map(|kv| kv_text(kv, values)).collect()
 }
 
 #[derive(Serialize)]
@@ -234,13 +247,13 @@ enum EventChangeJson {
 /// An event in JSON.
 pub fn event_json(revision: Revision, Event { kind, kv, prev }: &Event) -> EventJson {
     let change = match kind {
-        EventKind::Put => EventChangeJson::Put(kv_json(kv, true)),
+        EventKind::Put => EventChangeJson::Put(kv_json(kv, Values::Shown)),
         EventKind::Delete => EventChangeJson::Delete {
             key: json::bytes("key", &kv.key),
             mod_revision: kv.mod_revision,
         },
     };
-    EventJson { change, prev: prev.as_ref().map(|prev| kv_json(prev, true)), revision }
+    EventJson { change, prev: prev.as_ref().map(|prev| kv_json(prev, Values::Shown)), revision }
 }
 
 /// An event as a line of text: revision, type, key and value.
@@ -476,21 +489,21 @@ mod tests {
     fn binary_keys_are_base64() {
         let text = kv(b"a", "\u{e4}".as_bytes(), 0);
         check(
-            kv_json(&text, true),
-            kv_text(&text, true),
+            kv_json(&text, Values::Shown),
+            kv_text(&text, Values::Shown),
             r#"{"key":"a","value":"ä","create_revision":2,"mod_revision":3,"version":2,"lease":null}"#,
             "a\tä\n",
         );
         let binary = kv(b"\xff", b"\x00\xfe", 31);
         check(
-            kv_json(&binary, true),
-            kv_text(&binary, true),
+            kv_json(&binary, Values::Shown),
+            kv_text(&binary, Values::Shown),
             r#"{"key_base64":"/w==","value_base64":"AP4=","create_revision":2,"mod_revision":3,"version":2,"lease":"1f"}"#,
             "\\xff\t\\x00\\xfe\n",
         );
         check(
-            kv_json(&binary, false),
-            kv_text(&binary, false),
+            kv_json(&binary, Values::Omitted),
+            kv_text(&binary, Values::Omitted),
             r#"{"key_base64":"/w==","create_revision":2,"mod_revision":3,"version":2,"lease":"1f"}"#,
             "\\xff\n",
         );

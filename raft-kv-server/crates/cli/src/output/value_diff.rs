@@ -28,7 +28,7 @@ const LINE_DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
     /// The path of a field in jq's notation, or a line number. Empty for the whole value.
-    pub place: String,
+    pub location: String,
     /// Whether the part is a line of text.
     pub is_line: bool,
     /// `None` if the part was added.
@@ -38,7 +38,7 @@ pub struct Part {
 }
 
 impl Part {
-    fn new(place: String, old: Option<String>, new: Option<String>) -> Self {
+    fn new(location: String, old: Option<String>, new: Option<String>) -> Self {
         let common = |(old, new): (&String, &String)| {
             old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count()
         };
@@ -47,7 +47,7 @@ impl Part {
         // If the first difference would be cut off, start shortly before it.
         let start = if common + CONTEXT_CHARS > MAX_CHARS { common - CONTEXT_CHARS } else { 0 };
         let [old, new] = [old, new].map(|text| text.map(|text| shorten(&text, start)));
-        Self { place, is_line: false, old, new }
+        Self { location, is_line: false, old, new }
     }
 }
 
@@ -95,7 +95,7 @@ pub fn parts_of(change: &KeyChange) -> Vec<Part> {
         change.old.as_ref().zip(change.new.as_ref()).filter(|(old, new)| old.lease != new.lease)
     {
         let [old, new] = [old.lease, new.lease].map(|id| (id != 0).then(|| lease_text(id)));
-        parts.push(Part { place: "lease".into(), is_line: false, old, new });
+        parts.push(Part { location: "lease".into(), is_line: false, old, new });
     }
     parts
 }
@@ -197,7 +197,7 @@ mod tests {
         let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
         let changed_parts: Vec<_> = found
             .iter()
-            .map(|it| format!("{}|{}|{}", it.place, side(&it.old), side(&it.new)))
+            .map(|it| format!("{}|{}|{}", it.location, side(&it.old), side(&it.new)))
             .collect();
         assert_eq!(changed_parts, expect);
     }
@@ -244,7 +244,9 @@ mod tests {
         ] {
             let changed_parts = parts(Some(old.as_bytes()), Some(new.as_bytes()));
             assert!((1..=MAX_PARTS + 1).contains(&changed_parts.len()));
-            assert!(changed_parts.iter().all(|part| part.place.chars().count() <= MAX_CHARS + 1));
+            assert!(
+                changed_parts.iter().all(|part| part.location.chars().count() <= MAX_CHARS + 1)
+            );
         }
     }
 

@@ -231,7 +231,7 @@ fn archiving_continues_after_a_crash_at_any_point() {
     let mut last = written.put(&first, "a", "0");
     let often = ["--full-every", "1s", "--keep", "1s"];
 
-    for place in [
+    for crash_point in [
         "archive-full-written",
         "archive-full-named",
         "archive-changes-begun",
@@ -243,31 +243,31 @@ fn archiving_continues_after_a_crash_at_any_point() {
     ] {
         // Old backups are deleted only where the test case needs it. Otherwise every revision
         // remains.
-        let more = match place {
+        let more = match crash_point {
             "archive-pruning" | "archive-pruning:1" => &often[..],
             "archive-full-written" | "archive-full-named" => &often[..2],
             _ => &[],
         };
         let mut doomed = archive(&dir, &first, more);
-        doomed.env(VARIABLE, place);
+        doomed.env(VARIABLE, crash_point);
         let mut running = spawn(doomed);
 
         let mut number = 0;
         // The process must reach the crash point and die there.
         while running.is_running() {
-            last = written.put(&first, "a", &format!("{place}-{number}"));
+            last = written.put(&first, "a", &format!("{crash_point}-{number}"));
             number += 1;
-            assert!(number < 2_000, "the crash point {place} was not reached");
+            assert!(number < 2_000, "the crash point {crash_point} was not reached");
         }
-        assert_eq!(running.finish().unwrap().code, None, "{place}");
+        assert_eq!(running.finish().unwrap().code, None, "{crash_point}");
 
         let mut next = spawn(archive(&dir, &first, &[]));
         wait_until_archived(&mut next, last);
-        assert_eq!(next.stop().unwrap().code, Some(0), "{place}");
+        assert_eq!(next.stop().unwrap().code, Some(0), "{crash_point}");
 
         let report = verify(&dir);
-        assert_eq!(report["revision"], last, "{place}");
-        assert_eq!(report["gaps"], json!([]), "{place}");
+        assert_eq!(report["revision"], last, "{crash_point}");
+        assert_eq!(report["gaps"], json!([]), "{crash_point}");
         let from = report["from_revision"].as_i64().unwrap();
         for revision in [from, (from + last) / 2, last] {
             check_restore(&dir, &new, revision, &written);

@@ -14,13 +14,13 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
 /// Maximum number of sessions that are being opened at once.
 const MAX_OPENINGS: usize = 32;
 
-type WorkerPlace = tokio::sync::Mutex<()>;
+type WorkerMutex = tokio::sync::Mutex<()>;
 
 #[derive(Debug)]
 pub struct OpeningQueue {
     all: Semaphore,
-    /// The place of each worker that is waiting or being served, and of some that were.
-    places: Mutex<BTreeMap<NodeId, Weak<WorkerPlace>>>,
+    /// The mutex of each worker that is waiting or being served, and of some that were.
+    mutexes: Mutex<BTreeMap<NodeId, Weak<WorkerMutex>>>,
 }
 
 /// The permission to open a session, until it is dropped.
@@ -31,31 +31,31 @@ pub struct OpeningTurn<'a> {
 
 impl Default for OpeningQueue {
     fn default() -> Self {
-        Self { all: Semaphore::new(MAX_OPENINGS), places: Mutex::default() }
+        Self { all: Semaphore::new(MAX_OPENINGS), mutexes: Mutex::default() }
     }
 }
 
 impl OpeningQueue {
     /// Waits for the turn of `worker`. Cancel safe.
     pub async fn turn(&self, worker: NodeId) -> OpeningTurn<'_> {
-        let of_worker = self.place_of(worker).lock_owned().await;
+        let of_worker = self.mutex_of(worker).lock_owned().await;
         let among_all = self.all.acquire().await.expect("the semaphore is never closed");
         OpeningTurn { _among_all: among_all, _of_worker: of_worker }
     }
 
-    fn place_of(&self, worker: NodeId) -> Arc<WorkerPlace> {
-        let mut places = self.places.lock();
-        if let Some(place) = places.get(&worker).and_then(Weak::upgrade) {
-            return place;
+    fn mutex_of(&self, worker: NodeId) -> Arc<WorkerMutex> {
+        let mut mutexes = self.mutexes.lock();
+        if let Some(mutex) = mutexes.get(&worker).and_then(Weak::upgrade) {
+            return mutex;
         }
 
-        // Unused places are removed only now and then, because that visits all of them.
-        if places.len().is_multiple_of(MAX_OPENINGS) {
-            places.retain(|_, place| place.strong_count() > 0);
+        // Unused mutexes are removed only now and then, because that visits all of them.
+        if mutexes.len().is_multiple_of(MAX_OPENINGS) {
+            mutexes.retain(|_, mutex| mutex.strong_count() > 0);
         }
-        let place = Arc::default();
-        places.insert(worker, Arc::downgrade(&place));
-        place
+        let mutex = Arc::default();
+        mutexes.insert(worker, Arc::downgrade(&mutex));
+        mutex
     }
 }
 

@@ -143,7 +143,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
 
     // Opened once, not moved yet.
     check_cut(
-        |_, received| drop(DatabaseSetup::new(small()).open(received, false).unwrap()),
+        |_, received| drop(DatabaseSetup::new(small()).open(received).unwrap()),
         expect("old", "1"),
     );
 
@@ -172,7 +172,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
 fn an_interrupted_first_start_is_repeated() {
     let dir = TempDir::new().unwrap();
     let unfinished = dir.path().join("unfinished");
-    drop(DatabaseSetup::new(small()).open(&unfinished, true).unwrap());
+    drop(DatabaseSetup::new(small()).create(&unfinished).unwrap());
     fs::remove_file(unfinished.join("CURRENT")).unwrap();
     let state = open(dir.path());
     assert_eq!(get(&state, Table::Live, "a"), None);

@@ -12,19 +12,19 @@ use super::{CheckResult, violation};
 pub struct StateCheck {
     revisions: BTreeMap<Index, Revision>,
     hashes: BTreeMap<Index, u64>,
-    places: BTreeMap<usize, (Index, Revision)>,
+    positions: BTreeMap<usize, (Index, Revision)>,
     sums: BTreeMap<(Revision, Revision), u32>,
 }
 
 impl StateCheck {
     /// Records that a process started. Its state may be older than before the restart.
     pub fn started(&mut self, host: usize) {
-        self.places.remove(&host);
+        self.positions.remove(&host);
     }
 
     /// Checks the position that a member has reached by applying entries.
     pub fn applied(&mut self, host: usize, index: Index, revision: Revision) -> CheckResult {
-        let before = self.places.insert(host, (index, revision)).unwrap_or_default();
+        let before = self.positions.insert(host, (index, revision)).unwrap_or_default();
         if index <= before.0 || revision < before.1 {
             return violation(
                 "the applied state never goes back",

@@ -82,7 +82,7 @@ impl Simulation {
     /// Kills a machine's process.
     pub fn crash(&mut self, machine: MachineId) {
         if machine < self.cluster.hosts().len() {
-            self.cluster.crash(machine, false);
+            self.cluster.kill_process(machine);
             for event in std::mem::take(&mut self.cluster.happened) {
                 self.programs.take(&mut self.cluster, event);
             }

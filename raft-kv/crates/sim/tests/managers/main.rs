@@ -50,12 +50,12 @@ impl Record {
 }
 
 /// The environment of each running manager process.
-type Places = Arc<Mutex<BTreeMap<MachineId, ProgramEnv>>>;
+type ManagerEnvs = Arc<Mutex<BTreeMap<MachineId, ProgramEnv>>>;
 
 struct Run {
     simulation: Simulation,
     record: Record,
-    places: Places,
+    manager_envs: ManagerEnvs,
     records: Vec<worker::Shared>,
     wanted: Arc<Mutex<BTreeMap<String, u64>>>,
     quiet: Arc<Mutex<bool>>,
@@ -66,9 +66,9 @@ fn machine_of(worker: usize) -> MachineId {
 }
 
 fn begin(seed: u64) -> Run {
-    let (record, places) = (Record::default(), Places::default());
+    let (record, manager_envs) = (Record::default(), ManagerEnvs::default());
 
-    let (noted, seen) = (record.clone(), places.clone());
+    let (noted, seen) = (record.clone(), manager_envs.clone());
     let mut simulation =
         Simulation::new(seed, ClusterOptions::default().hosts(MANAGERS), move |env| {
             seen.lock().unwrap().insert(env.machine(), env.clone());
@@ -88,7 +88,7 @@ fn begin(seed: u64) -> Run {
     let (wishes, rests) = (wanted.clone(), quiet.clone());
     simulation.machine(move |env| user(env, wishes.clone(), rests.clone()));
 
-    Run { simulation, record, places, records, wanted, quiet }
+    Run { simulation, record, manager_envs, records, wanted, quiet }
 }
 
 /// A user who changes the replicas of two services from time to time, and repeats each request
@@ -222,7 +222,7 @@ impl Run {
     /// Returns what the leader sees now.
     fn seen(&mut self) -> Option<ClusterView> {
         let leader = self.simulation.leader()?;
-        let env = self.places.lock().unwrap().get(&leader)?.clone();
+        let env = self.manager_envs.lock().unwrap().get(&leader)?.clone();
         let found = Arc::new(Mutex::new(None));
         let (kept, asked) = (found.clone(), env.clone());
         env.spawn(async move { *kept.lock().unwrap() = orchestrator::look(&asked).await.ok() });

@@ -38,8 +38,10 @@ pub fn history(
     }
 
     'records: for record in records(view, (from, part)) {
-        for (place, changes) in record?.places().filter(|((revision, _), _)| *revision >= from) {
-            if place.0 > to || !batch.add(place, changes)? {
+        for (position, changes) in
+            record?.positions().filter(|((revision, _), _)| *revision >= from)
+        {
+            if position.0 > to || !batch.add(position, changes)? {
                 break 'records;
             }
         }
@@ -48,18 +50,20 @@ pub fn history(
 }
 
 /// A revision and a part number. Only a very large revision has parts other than 0.
-pub type Place = (Revision, u32);
+pub type HistoryPosition = (Revision, u32);
 
 /// A record of the history: the changed keys of some revisions, without values.
 pub struct KeyRecord {
-    /// The last place in the record.
-    pub end: Place,
+    /// The last position in the record.
+    pub end: HistoryPosition,
     changes: Vec<(Revision, ChangeRecord)>,
 }
 
 impl KeyRecord {
-    /// Returns the record's places in order, each with its changes.
-    pub fn places(&self) -> impl Iterator<Item = (Place, impl Iterator<Item = &ChangeRecord>)> {
+    /// Returns the record's positions in order, each with its changes.
+    pub fn positions(
+        &self,
+    ) -> impl Iterator<Item = (HistoryPosition, impl Iterator<Item = &ChangeRecord>)> {
         let revisions = self.changes.chunk_by(|(one, _), (next, _)| one == next);
         revisions.map(|all| ((all[0].0, self.end.1), all.iter().map(|(_, change)| change)))
     }
@@ -73,10 +77,10 @@ impl KeyRecord {
     }
 }
 
-/// Returns the records, starting with the record that contains this place.
+/// Returns the records, starting with the record that contains this position.
 pub fn records(
     view: &dyn StateView,
-    (revision, part): Place,
+    (revision, part): HistoryPosition,
 ) -> impl Iterator<Item = Result<KeyRecord, StorageFailure>> {
     view.scan(Table::Log, &log_key(revision.max(0), part), None).map(|pair| {
         let (key, value) = pair?;
@@ -110,10 +114,10 @@ impl<'a> EventBatch<'a> {
         Self { view, compacted, with_previous, bytes: 0, max_bytes, changes, rest: None }
     }
 
-    /// Adds the changes of the next place. Returns false if the batch is complete without them.
+    /// Adds the changes of the next position. Returns false if the batch is complete without them.
     pub fn add<'c>(
         &mut self,
-        (revision, part): Place,
+        (revision, part): HistoryPosition,
         changes: impl Iterator<Item = &'c ChangeRecord>,
     ) -> Result<bool, StorageFailure> {
         let continues = self.changes.last().is_some_and(|change| change.revision == revision);

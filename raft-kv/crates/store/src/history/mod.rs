@@ -14,4 +14,4 @@ pub(crate) mod retention_record;
 pub(crate) mod step_size;
 pub(crate) mod undo;
 
-pub use events::{EventBatch, KeyRecord, Place, history, records};
+pub use events::{EventBatch, HistoryPosition, KeyRecord, history, records};

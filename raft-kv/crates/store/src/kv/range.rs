@@ -176,9 +176,9 @@ pub fn collect<K: KeyCollector>(
     let mut found = 0;
     let mut bytes = 0_usize;
     let mut add = |key: &[u8], record: &[u8]| -> Result<(), ApplyError> {
-        let (kv, place) = borrow_version(key, record)?;
+        let (kv, stored_value) = borrow_version(key, record)?;
         let separate;
-        let value: &[u8] = match place {
+        let value: &[u8] = match stored_value {
             _ if request.keys_only => &[],
             BorrowedValue::Inline(value) => value,
             BorrowedValue::Separate(bytes) => {

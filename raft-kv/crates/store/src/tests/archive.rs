@@ -190,8 +190,9 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
         // The size of a lease's keys is not archived.
         let comparable = |RecordChanges { position, is_complete, writes, .. }: &RecordChanges| {
             let writes = writes.clone().into_iter();
-            let writes =
-                writes.map(|(place, value)| (value.filter(|_| place.0 != Table::Lease), place));
+            let writes = writes.map(|(record_key, value)| {
+                (value.filter(|_| record_key.0 != Table::Lease), record_key)
+            });
             (*position, *is_complete, writes.collect::<Vec<_>>())
         };
 

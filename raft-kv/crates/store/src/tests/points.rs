@@ -210,14 +210,14 @@ fn undo_revision(events: u64, naive: &PointsModel) -> Vec<Revision> {
 
 /// Reads the history from a revision on, in the smallest possible parts.
 fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCaseError> {
-    let (mut place, to) = ((from, 0), bench.machine.revision());
+    let (mut position, to) = ((from, 0), bench.machine.revision());
     let mut all: Vec<RevisionEvents> = Vec::new();
-    while place.0 <= to {
+    while position.0 <= to {
         let (changes, rest) =
-            bench.view(|view| read::history(view, place, to, 1)).unwrap().unwrap();
+            bench.view(|view| read::history(view, position, to, 1)).unwrap().unwrap();
         same("changes at once", changes.len() <= 1, true)?;
         let Some(change) = changes.into_iter().next() else { break };
-        if rest.is_some() || place.1 > 0 {
+        if rest.is_some() || position.1 > 0 {
             same("events of a part", change.events.len() <= STEP_KEYS, true)?;
         }
         let revision = change.revision;
@@ -225,7 +225,7 @@ fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCa
             Some(last) if last.revision == revision => last.events.extend(change.events),
             _ => all.push(change),
         }
-        place = rest.map_or((revision + 1, 0), |rest| (revision, rest));
+        position = rest.map_or((revision + 1, 0), |rest| (revision, rest));
     }
     Ok(all)
 }

@@ -51,11 +51,11 @@ impl Bench {
                 }
                 DataKeyAction::Reseal(secrets) => {
                     let active = self.sealing().active;
-                    let sealed_again = |(place, old): (SecretLocation, SealedSecret)| {
+                    let sealed_again = |(location, old): (SecretLocation, SealedSecret)| {
                         let new = SealedSecret(
                             [&SealedSecret::head(active)[..], &old.0[12..]].concat().into(),
                         );
-                        ResealedSecret { place, old, new }
+                        ResealedSecret { location, old, new }
                     };
                     TrustChange::Reseal { items: secrets.into_iter().map(sealed_again).collect() }
                 }
@@ -101,8 +101,8 @@ fn a_data_key_rotation_seals_every_secret_again() {
     bench
         .trust(TrustChange::TokenRotate { id: "t2".into(), secret: with_key(2, "new"), now: 1 })
         .unwrap();
-    let items = secrets.into_iter().map(|(place, old)| ResealedSecret {
-        place,
+    let items = secrets.into_iter().map(|(location, old)| ResealedSecret {
+        location,
         old,
         new: with_key(2, "new"),
     });
@@ -139,7 +139,7 @@ fn unsealed_or_too_many_secrets_are_rejected() {
         assert!(bench.trust(TrustChange::KeyNext { id, now: 1 }).is_err());
     }
     let item =
-        ResealedSecret { place: SecretLocation::UnlockKey, old: sealed("a"), new: sealed("b") };
+        ResealedSecret { location: SecretLocation::UnlockKey, old: sealed("a"), new: sealed("b") };
     let items = vec![item; crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 1];
     assert!(bench.trust(TrustChange::Reseal { items }).is_err());
     assert!(bench.trust(activation(1)).is_err());
@@ -195,8 +195,11 @@ pub fn run(seed: u64) {
         disk.retain(|id| *id >= sealing.old.unwrap_or(sealing.active));
 
         let secrets = bench.view(crate::trust::secrets).unwrap();
-        for (place, secret) in secrets.iter().filter(|(_, secret)| secret.key().is_some()) {
-            assert!(disk.contains(&secret.key().unwrap()), "{place:?} can't be opened by {disk:?}");
+        for (location, secret) in secrets.iter().filter(|(_, secret)| secret.key().is_some()) {
+            assert!(
+                disk.contains(&secret.key().unwrap()),
+                "{location:?} can't be opened by {disk:?}"
+            );
         }
         assert!(disk.contains(&sealing.active), "what seals now is on no disk");
     }

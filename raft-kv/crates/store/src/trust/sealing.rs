@@ -282,7 +282,7 @@ pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
             }
             is_unchanged
         };
-        match &item.place {
+        match &item.location {
             SecretLocation::Authority(digest) => {
                 let mut trusted = trusted(batch.view())?;
                 let root = trusted.roots.iter_mut().find(|root| root.digest == *digest);

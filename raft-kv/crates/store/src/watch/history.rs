@@ -4,7 +4,7 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Revision, RevisionEvents, WatchRequest};
 
 use super::recent_changes::change_bytes;
-use crate::history::{EventBatch, KeyRecord, Place, records};
+use crate::history::{EventBatch, HistoryPosition, KeyRecord, records};
 use crate::read;
 use crate::tables::format::{ChangeRecord, damaged};
 use crate::tables::{StateView, Table};
@@ -40,16 +40,16 @@ impl HistoryChunk {
     }
 }
 
-/// The places in a range of history at which a watcher has events, as found by a
+/// The positions in a range of history at which a watcher has events, as found by a
 /// [search](super::HistorySearch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matches {
     pub(super) request: WatchRequest,
     pub(super) searched: HistoryRange,
-    pub(super) places: Vec<Place>,
-    /// For some of these places, the only change that matches. A watcher of few keys would otherwise
+    pub(super) positions: Vec<HistoryPosition>,
+    /// For some of these positions, the only change that matches. A watcher of few keys would otherwise
     /// decode a record of about a hundred changes for each event.
-    pub(super) sole_changes: Vec<(Place, ChangeRecord)>,
+    pub(super) sole_changes: Vec<(HistoryPosition, ChangeRecord)>,
 }
 
 impl Matches {
@@ -73,26 +73,28 @@ impl Matches {
         let mut batch = EventBatch::new(view, compacted, self.request.prev_kv, max_bytes);
         let mut record: Option<KeyRecord> = None;
 
-        let first = self.places.partition_point(|place| *place < (wanted.from, wanted.part));
-        for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
+        let first =
+            self.positions.partition_point(|position| *position < (wanted.from, wanted.part));
+        for &position in
+            self.positions[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
         {
-            let (revision, _) = place;
+            let (revision, _) = position;
             if revision < compacted {
                 return Ok(HistoryChunk { range, changes: Err(compacted), rest: None });
             }
 
-            let is_added = if let Some(change) = self.sole_change(place) {
-                batch.add(place, std::iter::once(change))?
+            let is_added = if let Some(change) = self.sole_change(position) {
+                batch.add(position, std::iter::once(change))?
             } else {
-                if record.as_ref().is_none_or(|record| record.end < place) {
-                    record = records(view, place).next().transpose()?;
+                if record.as_ref().is_none_or(|record| record.end < position) {
+                    record = records(view, position).next().transpose()?;
                 }
                 let record = record
                     .as_ref()
                     .ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
                 let is_match =
                     |change: &&ChangeRecord| self.request.matches(change.kind, &change.key);
-                batch.add(place, record.changes_of(revision).filter(is_match))?
+                batch.add(position, record.changes_of(revision).filter(is_match))?
             };
 
             if !is_added {
@@ -103,8 +105,9 @@ impl Matches {
         Ok(HistoryChunk { range, changes: Ok(batch.changes), rest: batch.rest })
     }
 
-    fn sole_change(&self, place: Place) -> Option<&ChangeRecord> {
-        let at = self.sole_changes.binary_search_by_key(&place, |(place, _)| *place).ok()?;
+    fn sole_change(&self, position: HistoryPosition) -> Option<&ChangeRecord> {
+        let at =
+            self.sole_changes.binary_search_by_key(&position, |(position, _)| *position).ok()?;
         Some(&self.sole_changes[at].1)
     }
 }

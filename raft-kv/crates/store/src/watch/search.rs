@@ -13,14 +13,14 @@ use raft_kv_types::error::StorageFailure;
 
 use super::history::{HistoryRange, Matches};
 use super::watcher_index::WatcherIndex;
-use crate::history::{Place, records};
+use crate::history::{HistoryPosition, records};
 use crate::kv::versions::last_change;
 use crate::read;
 use crate::tables::StateView;
 use crate::tables::format::ChangeRecord;
 
-/// The place after all history.
-const END: Place = (i64::MAX, 0);
+/// The position after all history.
+const END: HistoryPosition = (i64::MAX, 0);
 
 /// What a watcher looks for.
 #[derive(Clone, Debug)]
@@ -48,10 +48,10 @@ struct Search<T> {
     owner: T,
     found: Matches,
     max_matches: usize,
-    /// The remaining bytes for sole changes, which may take as much memory as the places.
+    /// The remaining bytes for sole changes, which may take as much memory as the positions.
     room: usize,
-    /// The search has examined everything before this place.
-    next: Place,
+    /// The search has examined everything before this position.
+    next: HistoryPosition,
 }
 
 impl<T> Default for HistorySearch<T> {
@@ -85,8 +85,8 @@ impl<T> HistorySearch<T> {
         self.last_number += 1;
         self.index.add(keys, self.last_number);
         let found =
-            Matches { request, searched: wanted, places: Vec::new(), sole_changes: Vec::new() };
-        let room = max_matches.saturating_mul(size_of::<Place>());
+            Matches { request, searched: wanted, positions: Vec::new(), sole_changes: Vec::new() };
+        let room = max_matches.saturating_mul(size_of::<HistoryPosition>());
         self.searches.insert(self.last_number, Search { owner, found, max_matches, room, next });
         Ok(())
     }
@@ -107,12 +107,12 @@ impl<T> HistorySearch<T> {
         for search in self.searches.values_mut().filter(|search| search.next.0 < compacted) {
             // The compacted history may have contained a match, so record one. The attempt to read
             // it reports the compaction.
-            search.found.places.push(std::mem::replace(&mut search.next, END));
+            search.found.positions.push(std::mem::replace(&mut search.next, END));
         }
 
         if let Some(start) = self.next_start() {
             let end = self.scan(view, start, changes)?;
-            let has_taken_part = |next: Place| start <= next;
+            let has_taken_part = |next: HistoryPosition| start <= next;
             for search in self.searches.values_mut().filter(|search| has_taken_part(search.next)) {
                 search.next = search.next.max(end);
             }
@@ -125,7 +125,7 @@ impl<T> HistorySearch<T> {
     /// furthest back, so that it joins the others; the oldest search, so that every search
     /// finishes; and the search that is furthest ahead, so that a short search does not wait for
     /// long searches.
-    fn next_start(&mut self) -> Option<Place> {
+    fn next_start(&mut self) -> Option<HistoryPosition> {
         self.steps += 1;
         let mut all =
             self.searches.values().filter(|search| !search.has_ended()).map(|search| search.next);
@@ -136,27 +136,27 @@ impl<T> HistorySearch<T> {
         }
     }
 
-    /// Records the matches in the records from `start` on, and returns the place after the last
+    /// Records the matches in the records from `start` on, and returns the position after the last
     /// record.
     fn scan(
         &mut self,
         view: &dyn StateView,
-        start: Place,
+        start: HistoryPosition,
         changes: usize,
-    ) -> Result<Place, StorageFailure> {
+    ) -> Result<HistoryPosition, StorageFailure> {
         let mut work = 0;
         for record in records(view, start) {
             let record = record?;
-            for (place, changes) in record.places() {
+            for (position, changes) in record.positions() {
                 for change in changes {
                     work += 1;
                     self.index.holding(&change.key, |number| {
                         work += 1;
                         let search = self.searches.get_mut(&number).expect("it is in the index");
-                        if (start..=place).contains(&search.next)
+                        if (start..=position).contains(&search.next)
                             && search.found.request.matches(change.kind, &change.key)
                         {
-                            search.note(place, change);
+                            search.note(position, change);
                         }
                     });
                 }
@@ -187,24 +187,26 @@ impl<T> Search<T> {
         self.next.0 > self.found.searched.to
     }
 
-    fn note(&mut self, place: Place, change: &ChangeRecord) {
-        let Matches { places, sole_changes, searched, .. } = &mut self.found;
-        let (revision, _) = place;
-        match places.last() {
+    fn note(&mut self, position: HistoryPosition, change: &ChangeRecord) {
+        let Matches { positions, sole_changes, searched, .. } = &mut self.found;
+        let (revision, _) = position;
+        match positions.last() {
             _ if revision > searched.to => {}
-            Some(last) if *last == place => drop(sole_changes.pop_if(|(last, _)| *last == place)),
-            Some((last, _)) if *last < revision && places.len() >= self.max_matches => {
+            Some(last) if *last == position => {
+                drop(sole_changes.pop_if(|(last, _)| *last == position))
+            }
+            Some((last, _)) if *last < revision && positions.len() >= self.max_matches => {
                 searched.to = revision - 1
             }
             _ => {
-                places.push(place);
+                positions.push(position);
 
-                let bytes = size_of::<(Place, ChangeRecord)>() + change.key.len();
+                let bytes = size_of::<(HistoryPosition, ChangeRecord)>() + change.key.len();
                 if let Some(remaining) = self.room.checked_sub(bytes) {
                     self.room = remaining;
                     // Copy the key, because a slice would keep the whole record in memory.
                     let key = Bytes::copy_from_slice(&change.key);
-                    sole_changes.push((place, ChangeRecord { key, ..*change }));
+                    sole_changes.push((position, ChangeRecord { key, ..*change }));
                 }
             }
         }

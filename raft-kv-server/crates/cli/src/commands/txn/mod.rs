@@ -14,7 +14,7 @@ use crate::args::TxnCommand;
 use crate::bytes_arg::escape;
 use crate::connect::connect;
 use crate::failure::Failure;
-use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
+use crate::output::{KvJson, Output, Values, kv_json, kvs_json, kvs_text};
 
 /// The longest text of a transaction: the largest request with every byte escaped, plus options.
 const MAX_TEXT: usize = 8 * MAX_REQUEST_BYTES;
@@ -105,15 +105,18 @@ enum OperationJson {
 
 fn response_json(response: &TxnResponse) -> TxnJson {
     let responses = response.responses.iter().map(|response| match response {
-        TxnOpResponse::Range(get) => {
-            OperationJson::Get { count: get.count, more: get.more, kvs: kvs_json(&get.kvs, true) }
-        }
+        TxnOpResponse::Range(get) => OperationJson::Get {
+            count: get.count,
+            more: get.more,
+            kvs: kvs_json(&get.kvs, Values::Shown),
+        },
         TxnOpResponse::Put(put) => {
-            OperationJson::Put { prev: put.prev.as_ref().map(|prev| kv_json(prev, true)) }
+            OperationJson::Put { prev: put.prev.as_ref().map(|prev| kv_json(prev, Values::Shown)) }
         }
-        TxnOpResponse::Delete(delete) => {
-            OperationJson::Delete { deleted: delete.deleted, prevs: kvs_json(&delete.prevs, true) }
-        }
+        TxnOpResponse::Delete(delete) => OperationJson::Delete {
+            deleted: delete.deleted,
+            prevs: kvs_json(&delete.prevs, Values::Shown),
+        },
         TxnOpResponse::Txn(inner) => OperationJson::Txn(response_json(inner)),
     });
     TxnJson { revision: None, succeeded: response.succeeded, responses: responses.collect() }
@@ -124,14 +127,14 @@ fn response_text(response: &TxnResponse) -> String {
     for response in &response.responses {
         let part = match response {
             TxnOpResponse::Range(range) => {
-                format!("get {}\n{}", range.count, kvs_text(&range.kvs, true))
+                format!("get {}\n{}", range.count, kvs_text(&range.kvs, Values::Shown))
             }
             TxnOpResponse::Put(put) => match &put.prev {
                 Some(prev) => format!("put (was {})\n", escape(&prev.value)),
                 None => "put\n".to_owned(),
             },
             TxnOpResponse::Delete(delete) => {
-                format!("del {}\n{}", delete.deleted, kvs_text(&delete.prevs, true))
+                format!("del {}\n{}", delete.deleted, kvs_text(&delete.prevs, Values::Shown))
             }
             TxnOpResponse::Txn(inner) => response_text(inner),
         };

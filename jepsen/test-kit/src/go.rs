@@ -19,7 +19,7 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// A script that finishes installing a downloaded toolchain, as `go` itself has done since version
 /// 1.21. It is needed because a module can contain neither executable files nor a nested `go.mod`.
-/// the program `go` is made executable last, to mark the installation as complete.
+/// The program `go` is made executable last, to mark the installation as complete.
 const FINISH_INSTALL_SCRIPT: &str = r#"
 set -e
 cd "$0"

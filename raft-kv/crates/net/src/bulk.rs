@@ -8,7 +8,8 @@
 //!    SHA-256.
 //! 3. For each file the sender sends its name, its length and the offset where the data starts,
 //!    then the chunks, then the SHA-256 of the whole file. Each chunk is preceded by a CRC32C of
-//!    file number, offset and data.
+//!    file number, offset and data. The files that the receiver has listed come first, so that the
+//!    receiver can remove its other files before new ones take up space.
 //! 4. The receiver responds after all files are verified and synced.
 //!
 //! The sender skips existing data only if its own file has the same SHA-256, so it does not matter

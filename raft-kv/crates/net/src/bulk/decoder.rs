@@ -42,6 +42,8 @@ struct FilePosition {
 pub struct TransferDecoder {
     /// Parts that the receiver already has: length and digest for each file name.
     offered: HashMap<String, (u64, Context)>,
+    /// Whether a file that was not offered has been opened.
+    has_new_file: bool,
     /// The files that have been opened so far.
     names: HashSet<String>,
     /// The number of files that the sender announced.
@@ -75,13 +77,29 @@ impl TransferDecoder {
             return Err(Rejection::invalid("snapshot", why).into());
         }
 
-        Ok(Self { offered: HashMap::new(), names: HashSet::new(), files, left: bytes, file: None })
+        Ok(Self {
+            offered: HashMap::new(),
+            has_new_file: false,
+            names: HashSet::new(),
+            files,
+            left: bytes,
+            file: None,
+        })
     }
 
     /// Declares that the receiver already has the first `len` bytes of a file and has announced
     /// this to the sender.
     pub fn offer(&mut self, name: String, len: u64, digest: Context) {
         self.offered.insert(name, (len, digest));
+    }
+
+    /// Withdraws the offers that the sender has passed over, and returns the names of their files.
+    /// The sender cannot resume from these files afterwards, so they can be removed.
+    pub fn take_unneeded(&mut self) -> Vec<String> {
+        if !self.has_new_file {
+            return Vec::new();
+        }
+        self.offered.drain().map(|(name, _)| name).collect()
     }
 
     /// Whether more frames are expected.
@@ -128,7 +146,9 @@ impl TransferDecoder {
             .checked_sub(len)
             .ok_or_else(|| malformed("there are more bytes than announced"))?;
 
-        let context = match self.offered.remove(&name) {
+        let offered = self.offered.remove(&name);
+        self.has_new_file |= offered.is_none();
+        let context = match offered {
             _ if from == 0 => Context::new(&SHA256),
             Some((offered_len, context)) if offered_len == from && from <= len => context,
             _ => return Err(malformed("a file resumes at an offset that was not offered")),

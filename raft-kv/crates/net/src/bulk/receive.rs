@@ -157,10 +157,14 @@ impl BulkIncoming {
             match (decoder.take(frame?)?, open.take()) {
                 (FileOperation::Open { name, from }, _) => {
                     transfer.add_reused(from);
+                    let unneeded =
+                        Vec::from_iter(decoder.take_unneeded().iter().map(|name| dir.join(name)));
                     let path = dir.join(name);
-                    open = Some(
-                        blocking(move || open_at(&path, from).map(|file| (path, file))).await?,
-                    );
+                    let begin_file = move || {
+                        unneeded.iter().try_for_each(|path| remove(path))?;
+                        open_at(&path, from).map(|file| (path, file))
+                    };
+                    open = Some(blocking(begin_file).await?);
                 }
                 (FileOperation::Write(bytes), Some(file)) => {
                     open = Some(file);
@@ -261,12 +265,15 @@ fn entries(dir: &Path) -> Result<Vec<(String, fs::Metadata)>, StorageFailure> {
     listed.map_err(|error| storage_error(dir, "listing it", &error))
 }
 
+fn remove(path: &Path) -> Result<(), StorageFailure> {
+    fs::remove_file(path).map_err(|error| storage_error(path, "removing it", &error))
+}
+
 /// Removes files that are not part of the transfer, and syncs the directory.
 fn close(dir: &Path, names: &HashSet<String>) -> Result<(), StorageFailure> {
     for (name, _) in entries(dir)? {
         if !names.contains(&name) {
-            let path = dir.join(&name);
-            fs::remove_file(&path).map_err(|error| storage_error(&path, "removing it", &error))?;
+            remove(&dir.join(&name))?;
         }
     }
 

@@ -129,10 +129,14 @@ fn list(dir: &Path) -> Result<Vec<ListedFile>, StorageFailure> {
 
 async fn send_all(
     send: &mut SendStream,
-    files: Vec<ListedFile>,
+    mut files: Vec<ListedFile>,
     parts: &mut HashMap<String, ExistingPart>,
     (pace, transfer): (&TransferRateLimit, &SnapshotTransfer),
 ) -> Result<(), BulkError> {
+    // The first new file tells the receiver that its remaining parts are not needed.
+    let is_new = |file: &ListedFile| !parts.contains_key(&file.name);
+    files.sort_by_key(is_new);
+
     for (number, ListedFile { path, name, len }) in (0u32..).zip(files) {
         let part = parts.remove(&name);
         let opened = blocking(move || FileSource::open(path, len, part)).await;

@@ -40,6 +40,17 @@ struct TransferOutcome {
 
 /// Sends `from` and receives it into `into`, with a limit of `max` bytes.
 async fn transfer(from: &Path, into: &Path, max: u64, rate: u64) -> TransferOutcome {
+    observed_transfer(from, into, max, rate, &mut |_| {}).await
+}
+
+/// Like [`transfer`], but calls `on_file_complete` after each file.
+async fn observed_transfer(
+    from: &Path,
+    into: &Path,
+    max: u64,
+    rate: u64,
+    on_file_complete: &mut (dyn FnMut(&Path) + Send),
+) -> TransferOutcome {
     let ours = TestCa::new(CLUSTER);
     let (one, two) = (ours.manager(1), ours.manager(2));
     let (to, transfers, pace) =
@@ -53,7 +64,7 @@ async fn transfer(from: &Path, into: &Path, max: u64, rate: u64) -> TransferOutc
         let incoming = bulk.incoming().await.unwrap();
         assert_eq!(incoming.from, NodeId(1));
         assert_eq!(&incoming.header[..], &b"index 7"[..]);
-        incoming.receive_into(into, max, &arriving, &mut |_| {}).await
+        incoming.receive_into(into, max, &arriving, on_file_complete).await
     };
 
     let send = one.send_snapshot(NodeId(2), &to, "index 7".into(), from, (&pace, &out));
@@ -250,6 +261,28 @@ fn an_interrupted_transfer_resumes() {
         // written was not counted.
         let chunks = tries * limits::BULK_CHUNK_BYTES as u64;
         assert!(tries > 1 && passed.abs_diff(all) < chunks, "{tries} tries, {passed} of {all}");
+    });
+}
+
+/// Otherwise, the remains of several interrupted snapshots would fill the receiver's disk.
+#[test]
+fn unneeded_files_are_removed_before_new_files_arrive() {
+    run(async {
+        let (from, into) = (snapshot(), tempfile::tempdir().unwrap());
+        let (needed, unneeded) = (into.path().join("exact"), into.path().join("999999.sst"));
+        fs::copy(from.path().join("exact"), &needed).unwrap();
+        fs::write(&unneeded, "from an earlier snapshot").unwrap();
+
+        let mut new_files_beside_it = 0;
+        let mut count =
+            |file: &Path| new_files_beside_it += u32::from(file != needed && unneeded.exists());
+        let outcome =
+            observed_transfer(from.path(), into.path(), u64::MAX, 1 << 30, &mut count).await;
+
+        assert_eq!(outcome.received, Ok(()));
+        assert_eq!(outcome.reused, 256 * 1024);
+        assert_eq!(new_files_beside_it, 0);
+        assert_eq!(files(from.path()), files(into.path()));
     });
 }
 

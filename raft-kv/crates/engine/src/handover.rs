@@ -60,8 +60,17 @@ impl<L: LogView> Engine<L> {
         let is_fit = |health: Health| health.apply_delay < self.election_timeout;
         // A restored cluster rejects even deletes until it has enough voters, so it could never make
         // room if it waited for that.
-        let has_room = self.is_forming || !self.disk_reports.is_low(id);
-        self.health_of(now, id).is_some_and(is_fit) && has_room
+        let is_needed = self.is_forming && !self.has_candidate_with_room(now);
+        self.health_of(now, id).is_some_and(is_fit) && (!self.disk_reports.is_low(id) || is_needed)
+    }
+
+    /// Whether a learner that is promoted automatically responds, and has enough disk space.
+    fn has_candidate_with_room(&self, now: Duration) -> bool {
+        self.applied.conf.learners.iter().any(|id| {
+            !self.kinds.contains_key(id)
+                && self.health_of(now, *id).is_some()
+                && !self.disk_reports.is_low(*id)
+        })
     }
 
     /// The voters other than this member: its possible successors as leader.

@@ -56,7 +56,8 @@ wire_report!(DiskMeasurement {
 /// How much space a member's disk has, compared with its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum DiskSpace {
-    /// The disk is nearly full. The log keeps little, and a learner is not promoted.
+    /// The disk is nearly full. The log keeps little, and a learner is promoted only if a
+    /// new or restored cluster cannot form without it.
     Low,
     /// Data that is only kept for convenience is given up, so that the disk does not become low.
     Short,

@@ -167,12 +167,28 @@ fn a_learner_gets_no_vote_while_it_is_unfit() {
     let all = || [full_disk, TestCluster::hold_apply].map(is_promoted);
     assert_eq!(all(), [false; 2]);
     assert!(is_promoted(|_, _| {}));
+}
 
-    // A restored cluster accepts no deletes before it has its voters.
-    assert!(is_promoted(|cluster, id| {
-        cluster.process(id, vec![measured(1 << 29, 1 << 30)]);
-        cluster.members.values_mut().for_each(|member| member.engine.is_forming = true);
-    }));
+/// A restored cluster accepts no deletes before it has its voters.
+#[test]
+fn a_forming_cluster_promotes_a_learner_with_a_low_disk_if_it_has_no_better_one() {
+    let is_promoted = |is_other_low: bool| {
+        let mut cluster = TestCluster::with_learners(3, &[MemberKind::Learner; 2]);
+        let leader = cluster.leader().unwrap();
+        for id in [NodeId(4)].into_iter().chain(is_other_low.then_some(NodeId(5))) {
+            cluster.process(id, vec![measured(1 << 29, 1 << 30)]);
+        }
+        cluster.run_for(Duration::from_secs(3));
+
+        let now = cluster.now;
+        let engine = &mut cluster.members.get_mut(&leader).unwrap().engine;
+        engine.kinds.clear();
+        engine.is_forming = true;
+        engine.may_get_vote(now, NodeId(4))
+    };
+
+    assert!(is_promoted(true));
+    assert!(!is_promoted(false));
 }
 
 impl TestCluster {

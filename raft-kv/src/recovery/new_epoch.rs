@@ -253,11 +253,13 @@ fn inspect_log(
     let file = path.display().to_string();
     let identity = log::LogIdentity { cluster: node_config.cluster, node: node_config.node };
 
-    let inspected = match path.exists() {
-        true => {
-            RaftLog::inspect(log_files(dir.path())?, log_options(&options.tuning), identity, state)
-        }
-        false => Err(StorageFailure::damaged(file.clone(), "it is missing")),
+    // A link to a disk that is not mounted does not mean that the log is lost.
+    let is_missing =
+        path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
+    let inspected = if is_missing {
+        Err(StorageFailure::damaged(file.clone(), "it is missing"))
+    } else {
+        RaftLog::inspect(log_files(dir.path())?, log_options(&options.tuning), identity, state)
     };
 
     let why = "it ends before the last entry that this member acknowledged: the disk has lost \
@@ -285,7 +287,9 @@ fn inspect_log(
 /// the disk cannot read it.
 fn is_data_loss(failure: &StorageFailure) -> bool {
     let io_error = std::error::Error::source(failure).and_then(|source| source.downcast_ref());
-    failure.is_damage || io_error.and_then(Errno::from_io_error) == Some(Errno::IO)
+    // ext4 and XFS report corrupt metadata as `EUCLEAN` or `EBADMSG`.
+    let errno = io_error.and_then(Errno::from_io_error);
+    failure.is_damage || matches!(errno, Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG))
 }
 
 /// Returns the configuration and the members as of the end of the log. Later changes to an existing

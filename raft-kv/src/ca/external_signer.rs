@@ -182,14 +182,14 @@ impl Signer {
         let command = self.command.clone();
         let deadline = self.deadline;
 
-        let (response, mut answered) = oneshot::channel();
+        let (sender, mut answered) = oneshot::channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         let guard = CancelOnDrop(cancelled.clone());
 
         let run = move || {
             let result = run(&command, document, deadline, &cancelled);
             drop(turn);
-            let _ = response.send(result);
+            let _ = sender.send(result);
         };
         #[expect(clippy::disallowed_methods, reason = "this function waits for the result")]
         let started = thread::Builder::new().name("signer".into()).spawn(run);

@@ -238,10 +238,10 @@ impl ApplyStage {
         let mut stage = stage.lock();
         if let Err(failed) = result {
             // A shutdown is not clean if the last flush fails.
-            stage.ended.send_if_modified(|result| {
-                let clean = *result == Some(Error::NotDone(NotDone::ShuttingDown));
+            stage.ended.send_if_modified(|end_state| {
+                let clean = *end_state == Some(Error::NotDone(NotDone::ShuttingDown));
                 if clean {
-                    *result = Some(stopped(&failed));
+                    *end_state = Some(stopped(&failed));
                 }
                 clean
             });

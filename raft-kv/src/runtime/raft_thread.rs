@@ -217,11 +217,11 @@ impl RaftThread {
                     request,
                     arrived,
                     timeout,
-                    answer: response,
+                    answer: reply_to,
                     traced,
                 } => {
                     self.durations.queue.record(now.saturating_duration_since(arrived));
-                    let ticket = self.ticket(Callers::One(response));
+                    let ticket = self.ticket(Callers::One(reply_to));
                     if let Some(traced) = traced {
                         self.traced.insert(ticket, traced);
                     }

@@ -24,9 +24,9 @@ pub(super) struct WaitingReads(SharedReads);
 impl WaitingReads {
     /// Adds a read. For the first waiting read, this returns a message that must be sent to the
     /// Raft thread, which then takes all of the reads.
-    pub(super) fn add(&self, response: Answer) -> Option<ReadsMessage> {
+    pub(super) fn add(&self, reply_to: Answer) -> Option<ReadsMessage> {
         let mut reads = self.0.lock();
-        reads.push((Instant::now(), response));
+        reads.push((Instant::now(), reply_to));
         (reads.len() == 1).then(|| ReadsMessage(Some(self.0.clone())))
     }
 }

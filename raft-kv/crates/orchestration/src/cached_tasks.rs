@@ -81,7 +81,7 @@ impl CachedTasks {
             task.status = before.status;
         }
 
-        let slot = self.all.vacant_key();
+        let position = self.all.vacant_key();
         let ServiceTasks { slots, specs } =
             self.by_service.entry(task.service.clone()).or_default();
 
@@ -91,17 +91,17 @@ impl CachedTasks {
         }
         task.spec = specs[usize::from(specs[0] != task.spec)].clone();
 
-        slots.insert((task.slot, slot));
-        self.by_id.insert(task.id.as_str().into(), slot);
-        self.by_worker.extend(task.node.map(|worker| (worker, slot)));
+        slots.insert((task.slot, position));
+        self.by_id.insert(task.id.as_str().into(), position);
+        self.by_worker.extend(task.node.map(|worker| (worker, position)));
         self.add_load(loaded_by(&task), 1);
         self.all.vacant_entry().insert(task)
     }
 
     /// Sets the status of a task. `None` means that the task has no stored status.
     pub fn set_status(&mut self, id: &str, status: Option<TaskStatus>) -> Option<&Task> {
-        let slot = *self.by_id.get(id)?;
-        let task = &mut self.all[slot];
+        let position = *self.by_id.get(id)?;
+        let task = &mut self.all[position];
         let before = loaded_by(task);
         task.status = status.unwrap_or(TaskStatus::new(TaskState::New, task.created));
         let after = loaded_by(task);
@@ -111,22 +111,22 @@ impl CachedTasks {
             self.add_load(before, -1);
             self.add_load(after, 1);
         }
-        Some(&self.all[slot])
+        Some(&self.all[position])
     }
 
     pub fn remove(&mut self, id: &str) -> Option<Task> {
-        let slot = self.by_id.remove(id)?;
-        let task = self.all.remove(slot);
+        let position = self.by_id.remove(id)?;
+        let task = self.all.remove(position);
 
         let slots =
             &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
-        slots.remove(&(task.slot, slot));
+        slots.remove(&(task.slot, position));
         if slots.is_empty() {
             self.by_service.remove(&task.service);
         }
 
         if let Some(worker) = task.node {
-            self.by_worker.remove(&(worker, slot));
+            self.by_worker.remove(&(worker, position));
         }
         self.add_load(loaded_by(&task), -1);
         Some(task)

@@ -39,10 +39,10 @@ pub(crate) async fn seal_secret(
     if state.object_key().is_none() && is_data_key_trusted {
         // Only the random bytes of this key are used, not its ID.
         let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
-        let result = ca
+        let proposal = ca
             .propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
         // Whatever the outcome, the caller's own change has not been made, so it can safely retry.
-        result.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        proposal.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         state = ca.member.read(sealing)?;
     }
 

@@ -62,10 +62,8 @@ impl ReportQueue {
         let reports: Arc<Vec<NodeReport>> = Arc::new(reports.collect());
 
         loop {
-            let (response, answered) = oneshot::channel();
-            self.queue
-                .lock()
-                .push_back(QueuedReport { reports: reports.clone(), answer: response });
+            let (sender, answered) = oneshot::channel();
+            self.queue.lock().push_back(QueuedReport { reports: reports.clone(), answer: sender });
             if let Some(response) = self.commit_batches(orchestrator, answered).await {
                 return response;
             }

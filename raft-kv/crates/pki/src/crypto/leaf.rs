@@ -336,7 +336,7 @@ pub fn has_alternative_name(cert_der: &[u8], name: &str) -> bool {
     let Ok((_, cert)) = X509Certificate::from_der(cert_der) else { return false };
     let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
     let mut names = names.value.general_names.iter().filter_map(plain_general_name);
-    names.any(|names| names.eq_ignore_ascii_case(name))
+    names.any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 /// Whether a certificate has an IP address among its subject alternative names.
@@ -344,7 +344,7 @@ pub fn has_ip_address(cert_der: &[u8]) -> bool {
     let Ok((_, cert)) = X509Certificate::from_der(cert_der) else { return false };
     let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
     let mut names = names.value.general_names.iter().filter_map(plain_general_name);
-    names.any(|names| names.parse::<std::net::IpAddr>().is_ok())
+    names.any(|name| name.parse::<std::net::IpAddr>().is_ok())
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@
 //!
 //! Only the file systems that were mounted here are unmounted, even during a panic.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -22,7 +23,10 @@ const FLUSH: &str = "0";
 const NO_FLUSH: &str = "2";
 /// Write limits of the root control group. The per-group limits of newer kernels can't throttle all
 /// users of a disk.
-const WRITES: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
+const WRITE_LIMITS_FILE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
+/// How long a disk may stay busy before unmounting it fails.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A disk. Dropping it unmounts it.
 #[derive(Debug)]
@@ -153,14 +157,14 @@ impl Disk {
     pub fn throttle(&mut self, writes: u32) -> Result<(), String> {
         let failed = |error: std::io::Error| {
             format!(
-                "slow disks need the blkio controller of cgroup v1: {WRITES}: {error}; exclude \
-                 them with --nemesis"
+                "slow disks need the blkio controller of cgroup v1: {WRITE_LIMITS_FILE}: {error}; \
+                 exclude them with --nemesis"
             )
         };
 
         let number = fs::metadata(&self.mount).map_err(failed)?.dev();
         let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-        fs::write(WRITES, format!("{device} {writes}")).map_err(failed)?;
+        fs::write(WRITE_LIMITS_FILE, format!("{device} {writes}")).map_err(failed)?;
         self.slowed = Some(device);
         Ok(())
     }
@@ -171,7 +175,8 @@ impl Disk {
     /// The kernel rejected the request.
     pub fn unthrottle(&mut self) -> Result<(), String> {
         let Some(device) = self.slowed.take() else { return Ok(()) };
-        fs::write(WRITES, format!("{device} 0")).map_err(|error| format!("{WRITES}: {error}"))
+        fs::write(WRITE_LIMITS_FILE, format!("{device} 0"))
+            .map_err(|error| format!("{WRITE_LIMITS_FILE}: {error}"))
     }
 
     /// Unmounts the disk and mounts it again. None of its files may be open.
@@ -179,8 +184,7 @@ impl Disk {
     /// # Errors
     /// The disk is busy, or can't be mounted again.
     pub fn remount(&mut self) -> Result<(), String> {
-        run("umount", &[&text(&self.mount)])?;
-        self.mounted = false;
+        self.unmount()?;
 
         // A mount namespace that another process created in the meantime keeps the failed file
         // system alive, and mounting the same file would return it.
@@ -191,6 +195,23 @@ impl Disk {
             run("mv", &[&copy, &image])?;
         }
         self.mount()
+    }
+
+    /// Unmounts the disk, waiting briefly if it is busy.
+    ///
+    /// The disk can be busy even though the caller has closed its files: if another thread is
+    /// starting a process, that process holds copies of our descriptors until it calls `exec`.
+    fn unmount(&mut self) -> Result<(), String> {
+        let began = Instant::now();
+        while let Err(error) = run("umount", &[&text(&self.mount)]) {
+            if began.elapsed() > UNMOUNT_TIMEOUT {
+                return Err(error);
+            }
+            thread::sleep(UNMOUNT_RETRY_INTERVAL);
+        }
+
+        self.mounted = false;
+        Ok(())
     }
 }
 
@@ -265,6 +286,21 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
+    fn a_remount_waits_for_a_process_that_briefly_holds_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk =
+            Disk::new(&dir.path().join("image"), &dir.path().join("disk"), USUAL_BYTES).unwrap();
+        let file = fs::File::create(disk.path().join("file")).unwrap();
+        let mut holder = Command::new("sleep").arg("0.5").stdout(file).spawn().unwrap();
+
+        let remounted = disk.remount();
+
+        holder.wait().unwrap();
+        remounted.unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
     fn another_mount_namespace_does_not_keep_a_disk_failed() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk =
@@ -304,7 +340,7 @@ mod tests {
         write(1 << 20).unwrap();
 
         disk.throttle(10).unwrap();
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         (0..5).for_each(|_| write(1).unwrap());
         assert!(began.elapsed().as_millis() > 500, "{:?}", began.elapsed());
         disk.unthrottle().unwrap();

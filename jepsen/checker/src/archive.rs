@@ -147,25 +147,37 @@ mod tests {
     #[test]
     fn a_restored_cluster_has_the_state_of_that_time() {
         expect(check, &lines(|_| {}), None);
-        expect(check, &lines(|it| it.between.0 = 6), Some("it has revision 5"));
-        expect(check, &lines(|it| it.between.1 = Some(4)), Some("it has revision 5"));
-        expect(check, &lines(|it| it.restored = Some(records(&[]))), Some("quota was Some"));
-        expect(check, &lines(|it| it.restored = Some(it.last.clone())), Some("token t2 was None"));
+        expect(check, &lines(|detail| detail.between.0 = 6), Some("it has revision 5"));
+        expect(check, &lines(|detail| detail.between.1 = Some(4)), Some("it has revision 5"));
         expect(
             check,
-            &lines(|it| drop(it.then.insert("quota".into(), "1".into()))),
+            &lines(|detail| detail.restored = Some(records(&[]))),
+            Some("quota was Some"),
+        );
+        expect(
+            check,
+            &lines(|detail| detail.restored = Some(detail.last.clone())),
+            Some("token t2 was None"),
+        );
+        expect(
+            check,
+            &lines(|detail| drop(detail.then.insert("quota".into(), "1".into()))),
             Some("quota was"),
         );
-        expect(check, &lines(|it| it.writes = Some((true, true))), Some("still valid"));
-        expect(check, &lines(|it| it.writes = Some((false, false))), Some("can't acquire"));
-        expect(check, &lines(|it| it.locked_out.push("u1".into())), Some("password of user u1"));
+        expect(check, &lines(|detail| detail.writes = Some((true, true))), Some("still valid"));
+        expect(check, &lines(|detail| detail.writes = Some((false, false))), Some("can't acquire"));
+        expect(
+            check,
+            &lines(|detail| detail.locked_out.push("u1".into())),
+            Some("password of user u1"),
+        );
     }
 
     #[test]
     fn nothing_revoked_returns() {
         let returned = Some("token t1 was revoked later, and has returned");
-        expect(check, &lines(|it| it.restored = Some(it.then.clone())), returned);
-        expect(check, &lines(|it| it.named[0].clear()), Some("does not say so"));
+        expect(check, &lines(|detail| detail.restored = Some(detail.then.clone())), returned);
+        expect(check, &lines(|detail| detail.named[0].clear()), Some("does not say so"));
         expect(
             check,
             &[lines(|_| {}), vec![reading(&["token t1"])]].concat(),
@@ -177,15 +189,15 @@ mod tests {
     #[test]
     fn one_restore_must_keep_revocations_and_only_a_replaced_root_excuses_the_others() {
         let undone: fn(&mut ArchiveDetail) =
-            |it| (it.restored, it.is_undone) = (Some(it.then.clone()), true);
-        let rotated: fn(&mut ArchiveDetail) = |it| {
-            it.then.insert("root r1".into(), String::new());
-            it.named.push("root r1 was replaced".into());
-            it.restored = Some(it.then.clone());
-            it.is_undone = true;
+            |detail| (detail.restored, detail.is_undone) = (Some(detail.then.clone()), true);
+        let rotated: fn(&mut ArchiveDetail) = |detail| {
+            detail.then.insert("root r1".into(), String::new());
+            detail.named.push("root r1 was replaced".into());
+            detail.restored = Some(detail.then.clone());
+            detail.is_undone = true;
         };
         let after_a_good_one = |change| [&lines(|_| {})[..], &lines(change)[2..]].concat();
-        for change in [rotated, |it| it.restored = None] {
+        for change in [rotated, |detail| detail.restored = None] {
             expect(check, &lines(change), Some("proves nothing"));
             expect(check, &after_a_good_one(change), None);
         }

@@ -27,7 +27,7 @@ pub fn check(history: &History) -> Verdict {
     }
 
     let mut backups = 0;
-    for (observed, backup) in history.operations_with_known_revision(|_| true) {
+    for (observed, backup) in history.operations_with_revision_floor(|_| true) {
         let Some(end) = backup.done().filter(|end| end.f == Function::Backup) else { continue };
         backups += 1;
         let (begin, revision) = (backup.invoke.index, end.revision.unwrap_or(0));
@@ -71,7 +71,7 @@ fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
 
     if let Some(key) = was.keys().chain(is.keys()).find(|key| !is_right(key)) {
         let (was, is) = (was.get(key), is.get(key));
-        let class = KeyClass::of(key, was.or(is).map_or(0, |it| it.4));
+        let class = KeyClass::of(key, was.or(is).map_or(0, |entry| entry.4));
         return Err(format!(
             "{class:?}: {key} was {was:?} at revision {revision}, but was restored as {is:?}"
         ));

@@ -4,7 +4,7 @@
 /// The key of the store's own fence, which is also the prefix of all other fences' keys.
 pub const FENCES: &str = "_rk/f";
 
-/// What a key is for.
+/// The purpose of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyClass {
     /// A key of a user.

@@ -18,13 +18,13 @@ use crate::interning::SharedStr;
 /// Why one transaction comes before another, with the strongest reason first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Dependency {
-    /// It wrote the element before the other's element.
+    /// The first transaction appended an element directly before an element of the second.
     WriteWrite,
-    /// It wrote what the other read.
+    /// The second transaction read an element that the first appended.
     WriteRead,
-    /// It did not see what the other wrote.
+    /// The first transaction read a list without an element that the second appended.
     ReadWrite,
-    /// It ended before the other began.
+    /// The first transaction completed before the second began.
     Time,
 }
 
@@ -53,7 +53,7 @@ pub fn check(history: &History) -> Verdict {
     Verdict { property, checked, violations: dependencies.violations }
 }
 
-/// What the history shows of one list.
+/// The writers and readers of one list.
 #[derive(Default)]
 struct ListHistory<'a> {
     /// The transaction that appends each element.
@@ -74,13 +74,13 @@ struct DependencyBuilder<'a> {
 }
 
 impl<'a> DependencyBuilder<'a> {
-    fn name(&self, at: usize) -> String {
-        let operation = self.transactions[at];
+    fn name(&self, txn: usize) -> String {
+        let operation = self.transactions[txn];
         operation.end.unwrap_or(operation.invoke).name()
     }
 
-    fn violation(&mut self, at: usize, why: impl std::fmt::Display) {
-        let name = self.name(at);
+    fn violation(&mut self, txn: usize, why: impl std::fmt::Display) {
+        let name = self.name(txn);
         self.violations.push(format!("{name}: {why}"));
     }
 
@@ -93,13 +93,13 @@ impl<'a> DependencyBuilder<'a> {
     /// Collects the writers and readers of each list, and its longest content.
     fn collect_lists(&mut self) -> BTreeMap<&'a str, ListHistory<'a>> {
         let mut lists: BTreeMap<&str, ListHistory> = BTreeMap::new();
-        for (at, operation) in self.transactions.iter().enumerate() {
+        for (txn, operation) in self.transactions.iter().enumerate() {
             for step in &operation.invoke.txn {
                 if let ListStep::Append { k, v } = step
-                    && lists.entry(k).or_default().writers.insert(v, at).is_some()
+                    && lists.entry(k).or_default().writers.insert(v, txn).is_some()
                 {
                     self.violation(
-                        at,
+                        txn,
                         format_args!("{v} is appended to {k} twice: bug in the workload"),
                     );
                 }
@@ -118,13 +118,13 @@ impl<'a> DependencyBuilder<'a> {
                             list.split_at(list.len().saturating_sub(own_appends.len()));
                         if after != own_appends {
                             self.violation(
-                                at,
+                                txn,
                                 format_args!("it does not see its own elements in {k}"),
                             );
                             continue;
                         }
                         let list = lists.entry(k).or_default();
-                        list.readers.push((at, before));
+                        list.readers.push((txn, before));
                         if before.len() > list.longest.len() {
                             list.longest = before;
                         }
@@ -137,26 +137,28 @@ impl<'a> DependencyBuilder<'a> {
 
     /// Returns which transactions were certainly executed, because they were acknowledged or
     /// because an element that they appended was read.
-    fn done(&self, lists: &BTreeMap<&str, ListHistory>) -> Vec<bool> {
-        let mut is_complete: Vec<bool> =
-            self.transactions.iter().map(|it| it.done().is_some()).collect();
+    fn executed(&self, lists: &BTreeMap<&str, ListHistory>) -> Vec<bool> {
+        let mut is_executed: Vec<bool> =
+            self.transactions.iter().map(|operation| operation.done().is_some()).collect();
         for list in lists.values() {
             let writers =
                 list.longest.iter().filter_map(|element| list.writers.get(element.as_str()));
-            writers.for_each(|&writer| is_complete[writer] = true);
+            for &writer in writers {
+                is_executed[writer] = true;
+            }
         }
-        is_complete
+        is_executed
     }
 
     /// Adds the dependencies that the lists show.
     fn add_list_order(&mut self, lists: &BTreeMap<&'a str, ListHistory<'a>>) {
-        let done = self.done(lists);
+        let is_executed = self.executed(lists);
         for (key, list) in lists.iter().filter(|(_, list)| !list.readers.is_empty()) {
             let mut visited = BTreeSet::new();
-            if let Some(twice) =
-                list.longest.iter().find(|element| !visited.insert(element.as_str()))
-            {
-                self.violations.push(format!("{key} contains {twice} twice"));
+            for element in list.longest {
+                if !visited.insert(element.as_str()) {
+                    self.violations.push(format!("{key} contains {element} twice"));
+                }
             }
 
             let writers: Vec<Option<usize>> = list
@@ -185,22 +187,26 @@ impl<'a> DependencyBuilder<'a> {
             let unread = list
                 .writers
                 .iter()
-                .filter(|(element, at)| done[**at] && !visited.contains(*element));
-            let unread: Vec<usize> = unread.map(|(_, at)| *at).collect();
+                .filter(|(element, txn)| is_executed[**txn] && !visited.contains(*element));
+            let unread: Vec<usize> = unread.map(|(_, txn)| *txn).collect();
 
             for (reader, read) in &list.readers {
                 self.add_reader_order(*reader, key, read, list.longest, &writers);
-                unread.iter().for_each(|&writer| self.edge(*reader, writer, Dependency::ReadWrite));
+                for &writer in unread.iter() {
+                    self.edge(*reader, writer, Dependency::ReadWrite);
+                }
             }
         }
     }
 
     /// The position of the step that appends the element.
-    fn append_position(&self, at: usize, key: &str, element: &SharedStr) -> Option<usize> {
+    fn append_position(&self, txn: usize, key: &str, element: &SharedStr) -> Option<usize> {
         let appends = |step: &ListStep| matches!(step, ListStep::Append { k, v } if k.as_str() == key && v == element);
-        self.transactions[at].invoke.txn.iter().position(appends)
+        self.transactions[txn].invoke.txn.iter().position(appends)
     }
 
+    /// Adds the dependencies of a transaction that read `read` from the list `key`. `list` is the
+    /// longest content that anyone read, and `writers` has the writer of each of its elements.
     fn add_reader_order(
         &mut self,
         reader: usize,
@@ -225,6 +231,13 @@ impl<'a> DependencyBuilder<'a> {
             match writer {
                 None => {
                     self.violation(reader, format_args!("{element} in {key} was never appended"))
+                }
+                // `read` excludes the reader's earlier appends, so this one is from a later step.
+                Some(writer) if *writer == reader => {
+                    self.violation(
+                        reader,
+                        format_args!("it read {element} in {key} before it appended it"),
+                    );
                 }
                 Some(writer) if self.transactions[*writer].outcome() == Kind::Fail => {
                     self.violation(
@@ -255,19 +268,19 @@ impl<'a> DependencyBuilder<'a> {
             .transactions
             .iter()
             .enumerate()
-            .filter_map(|(at, op)| Some((op.done()?.index, at)));
+            .filter_map(|(txn, op)| Some((op.done()?.index, txn)));
         let mut ends: Vec<(u64, usize)> = ends.collect();
         ends.sort_unstable();
 
         let mut ends = ends.into_iter().peekable();
         let mut moment = self.transactions.len();
-        for (at, operation) in self.transactions.iter().enumerate() {
+        for (txn, operation) in self.transactions.iter().enumerate() {
             while let Some((_, ended)) = ends.next_if(|(end, _)| *end < operation.invoke.index) {
                 self.edge(moment, moment + 1, Dependency::Time);
                 moment += 1;
                 self.edge(ended, moment, Dependency::Time);
             }
-            self.edge(moment, at, Dependency::Time);
+            self.edge(moment, txn, Dependency::Time);
         }
     }
 
@@ -316,14 +329,24 @@ impl DependencyGraph {
         edges.dedup_by_key(|(from, to, _)| (*from, *to));
 
         let nodes = edges.iter().map(|(from, to, _)| from.max(to) + 1).max().unwrap_or(0);
+
+        // Count the edges of each node, and then turn the counts into offsets by summing them up.
         let mut starts = vec![0; nodes + 1];
-        edges.iter().for_each(|(from, ..)| starts[from + 1] += 1);
-        (0..nodes).for_each(|at| starts[at + 1] += starts[at]);
+        for (from, ..) in edges.iter() {
+            starts[from + 1] += 1;
+        }
+        for node in 0..nodes {
+            starts[node + 1] += starts[node];
+        }
         Self { edges, starts, transactions }
     }
 
-    fn next(&self, at: usize, allowed: &[Dependency]) -> impl Iterator<Item = (usize, Dependency)> {
-        let edges = &self.edges[self.starts[at]..self.starts[at + 1]];
+    fn next(
+        &self,
+        node: usize,
+        allowed: &[Dependency],
+    ) -> impl Iterator<Item = (usize, Dependency)> {
+        let edges = &self.edges[self.starts[node]..self.starts[node + 1]];
         edges.iter().filter(|(.., why)| allowed.contains(why)).map(|(_, to, why)| (*to, *why))
     }
 
@@ -332,18 +355,20 @@ impl DependencyGraph {
     fn cyclic_part(&self, allowed: &[Dependency]) -> BTreeSet<usize> {
         let nodes = self.starts.len() - 1;
         let mut in_degree = vec![0_usize; nodes];
-        (0..nodes).flat_map(|at| self.next(at, allowed)).for_each(|(to, _)| in_degree[to] += 1);
-        let mut free: Vec<usize> = (0..nodes).filter(|&at| in_degree[at] == 0).collect();
+        for (to, _) in (0..nodes).flat_map(|node| self.next(node, allowed)) {
+            in_degree[to] += 1;
+        }
+        let mut free: Vec<usize> = (0..nodes).filter(|&node| in_degree[node] == 0).collect();
 
-        while let Some(at) = free.pop() {
-            for (to, _) in self.next(at, allowed) {
+        while let Some(node) = free.pop() {
+            for (to, _) in self.next(node, allowed) {
                 in_degree[to] -= 1;
                 if in_degree[to] == 0 {
                     free.push(to);
                 }
             }
         }
-        (0..nodes).filter(|&at| in_degree[at] > 0).collect()
+        (0..nodes).filter(|&node| in_degree[node] > 0).collect()
     }
 
     /// Returns the shortest cycle through the first node that is on a cycle, with length measured
@@ -353,12 +378,12 @@ impl DependencyGraph {
         left.range(..self.transactions).find_map(|&start| {
             let mut predecessors: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
             let mut queue = VecDeque::from([start]);
-            while let Some(at) = queue.pop_front() {
-                for (to, why) in self.next(at, allowed).filter(|(to, _)| left.contains(to)) {
+            while let Some(node) = queue.pop_front() {
+                for (to, why) in self.next(node, allowed).filter(|(to, _)| left.contains(to)) {
                     if predecessors.contains_key(&to) {
                         continue;
                     }
-                    predecessors.insert(to, (at, why));
+                    predecessors.insert(to, (node, why));
                     if to == start {
                         return Some(self.path_back(start, &predecessors));
                     }
@@ -377,13 +402,13 @@ impl DependencyGraph {
         predecessors: &BTreeMap<usize, (usize, Dependency)>,
     ) -> Vec<(usize, Dependency)> {
         let mut cycle = Vec::new();
-        let mut at = start;
-        while cycle.is_empty() || at != start {
-            let (from, why) = predecessors[&at];
+        let mut node = start;
+        while cycle.is_empty() || node != start {
+            let (from, why) = predecessors[&node];
             if from < self.transactions {
                 cycle.push((from, why));
             }
-            at = from;
+            node = from;
         }
         cycle.reverse();
         cycle
@@ -497,5 +522,11 @@ mod tests {
         concurrently(&["a+1 a="], Some("its own elements"));
         // Found by the fuzz target `cycles`.
         concurrently(&["a+1 a+2", "a=2,1"], Some("appended first"));
+    }
+
+    #[test]
+    fn a_transaction_cannot_read_what_it_appends_later() {
+        concurrently(&["a=1 a+1"], Some("before it appended"));
+        concurrently(&["a+1 a=1,1"], Some("before it appended"));
     }
 }

@@ -87,8 +87,10 @@ fn check_winner(candidates: &ChangeLog, won: &Event) -> Result<(), String> {
 fn fallen_keys(log: &ChangeLog) -> Vec<String> {
     let first = |key| {
         let mut values = BTreeSet::new();
-        let fell =
-            log.versions(key).iter().find(|it| it.value.is_none() || !values.insert(it.value))?;
+        let fell = log
+            .versions(key)
+            .iter()
+            .find(|version| version.value.is_none() || !values.insert(version.value))?;
         Some(format!("event {}: revision {} took the fence {key} back", fell.event, fell.revision))
     };
     log.keys().filter_map(first).collect()
@@ -126,7 +128,8 @@ mod tests {
     #[test]
     fn the_key_of_a_fence_only_rises() {
         let third = |value| {
-            [(Some("1"), 2), (Some("2"), 3), (value, 4)].map(|it| observed("_rk/f/m", it.0, it.1))
+            [(Some("1"), 2), (Some("2"), 3), (value, 4)]
+                .map(|write| observed("_rk/f/m", write.0, write.1))
         };
         after_two_terms(&third(Some("3")), None);
         after_two_terms(&third(Some("1")), Some("took the fence _rk/f/m back"));

@@ -12,18 +12,18 @@ use crate::history::{Function, History, Kind};
 
 /// How long after its own fault a worker may learn that it has lost its tasks. The cluster may be
 /// unavailable for this long.
-const AFTERMATH: Duration = Duration::from_secs(30);
+const MAX_NOTICE_DELAY: Duration = Duration::from_secs(30);
 
 /// The detail of an event. All processes share one clock, which orders the events.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FleetEvent {
     /// When it happened.
     pub at: SystemTime,
-    /// What happened.
+    /// The change that occurred.
     pub change: FleetChange,
 }
 
-/// What can happen in a fleet. A host is a process with several workers.
+/// A kind of change in a fleet. A host is a process with several workers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs)]
@@ -97,8 +97,10 @@ impl FleetState {
                 self.services.insert(service, Deployment { image, replicas, stopped, started });
             }
             FleetChange::Start { id, task } => {
-                if let Some(service) =
-                    self.services.get_mut(&task.service).filter(|it| it.image == task.image)
+                if let Some(service) = self
+                    .services
+                    .get_mut(&task.service)
+                    .filter(|deployment| deployment.image == task.image)
                 {
                     service.started.insert(task.slot);
                 }
@@ -118,11 +120,16 @@ impl FleetState {
 
     fn stop(&mut self, id: &str, at: SystemTime) -> Option<String> {
         let RunningTask { host, service, slot, image } = self.running.remove(id)?;
-        if self.troubled.get(&host).is_some_and(|end| end.is_none_or(|end| at < end + AFTERMATH)) {
+        if self
+            .troubled
+            .get(&host)
+            .is_some_and(|end| end.is_none_or(|end| at < end + MAX_NOTICE_DELAY))
+        {
             return None;
         }
 
-        let Some(deployment) = self.services.get_mut(&service).filter(|it| it.image != image)
+        let Some(deployment) =
+            self.services.get_mut(&service).filter(|deployment| deployment.image != image)
         else {
             return Some(format!(
                 "the healthy task {service}.{slot} ({id}) on host {host} was stopped"
@@ -162,10 +169,14 @@ pub fn check(history: &History) -> Verdict {
     }
 
     events.sort_by_key(|(_, detail)| detail.at);
-    let deployments =
-        events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Deploy { .. })).count();
-    let starts =
-        events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Start { .. })).count();
+    let deployments = events
+        .iter()
+        .filter(|(_, event)| matches!(event.change, FleetChange::Deploy { .. }))
+        .count();
+    let starts = events
+        .iter()
+        .filter(|(_, event)| matches!(event.change, FleetChange::Start { .. }))
+        .count();
 
     let mut fleet = FleetState::default();
     for (event, detail) in events {

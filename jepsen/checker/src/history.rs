@@ -205,7 +205,12 @@ pub struct Event {
     /// The value that a compare-and-set expects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<SharedStr>,
-    /// Whether a compare-and-set wrote. If not, `value` is the value it found.
+    /// The result of a conditional operation. Its meaning depends on `f`:
+    ///
+    /// - `Cas`: whether it wrote. If it did not, `value` is the value that it found.
+    /// - Lock operations and `Fenced`: whether the condition held, so that the change was made.
+    /// - `Presence`: whether the worker was reported as lost.
+    /// - `Token`: whether the token that is tried has been replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swapped: Option<bool>,
     /// The revision that wrote the value which was read.
@@ -550,9 +555,9 @@ impl<'a> History<'a> {
         self.events.iter().filter(move |event| event.f == f && event.kind == Kind::Ok)
     }
 
-    /// Pairs each operation with the newest revision that was known before it began. Only the
-    /// events that `count` selects are considered.
-    pub fn operations_with_known_revision(
+    /// Pairs each operation with its revision floor: the newest revision that any client had received
+    /// before the operation began. Only the events that `count` selects raise the floor.
+    pub fn operations_with_revision_floor(
         &self,
         count: fn(&Event) -> bool,
     ) -> impl Iterator<Item = (i64, &Operation<'a>)> {
@@ -622,7 +627,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::new(&path).unwrap();
-        (0..3).for_each(|process| recorder.record(Event { process, ..Event::default() }));
+        for process in 0..3 {
+            recorder.record(Event { process, ..Event::default() });
+        }
         let events = recorder.events();
         assert_eq!(events.iter().map(|event| event.index).collect::<Vec<_>>(), [0, 1, 2]);
         assert!(events.is_sorted_by_key(|event| event.time));

@@ -84,7 +84,7 @@ fn without_their_lease(log: &ChangeLog) -> Vec<String> {
     log.keys().filter_map(first).collect()
 }
 
-/// What the history shows of one lease.
+/// The events in the history that concern one lease.
 #[derive(Default)]
 struct LeaseHistory<'a> {
     /// The granted TTL in nanoseconds.

@@ -214,7 +214,9 @@ impl<'c, 'a> Search<'c, 'a> {
         let (open, tried) = (HashMap::new(), HashSet::new());
         let mut search =
             Self { operations: sorted, ended, writers, open, done, numbers, limit, tried };
-        (0..operations.len()).for_each(|at| search.mark(at, false));
+        for at in 0..operations.len() {
+            search.mark(at, false);
+        }
         search
     }
 

@@ -48,7 +48,7 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
     let is_first =
         |version: &Version| version.value.is_some_and(|value| observed[value] == version.revision);
     let writes: Vec<&Version> =
-        log.versions(&guarded).iter().filter(|it| !restores || is_first(it)).collect();
+        log.versions(&guarded).iter().filter(|version| !restores || is_first(version)).collect();
 
     let mut violations = Vec::new();
     let (mut holders, mut rejected) = (0, 0);

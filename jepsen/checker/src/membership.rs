@@ -12,11 +12,16 @@ use crate::workloads::END;
 pub fn check(history: &History) -> Verdict {
     let property = "removed members stay removed";
     let mut violations = Vec::new();
-    let completed_ops = || history.operations.iter().filter_map(|it| Some((it.invoke, it.done()?)));
-    let of = |f: Function| completed_ops().filter(move |(_, end)| end.f == f);
+    let completed_ops = || {
+        history
+            .operations
+            .iter()
+            .filter_map(|operation| Some((operation.invoke, operation.done()?)))
+    };
+    let completed = |f: Function| completed_ops().filter(move |(_, end)| end.f == f);
 
     // For each ID, the index of the event after which it was removed.
-    let removed: BTreeMap<&str, u64> = of(Function::Remove)
+    let removed: BTreeMap<&str, u64> = completed(Function::Remove)
         .filter_map(|(_, end)| Some((end.value.as_deref()?, end.index)))
         .collect();
     let was_removed_before =
@@ -31,11 +36,14 @@ pub fn check(history: &History) -> Verdict {
         }
     }
 
-    // For each ID, the index of the first list that contained it.
+    // For each ID, the index of the first response that listed it.
     let mut seen: BTreeMap<&str, u64> = BTreeMap::new();
-    for (invoke, end) in of(Function::Members) {
-        for id in end.elements.iter().filter_map(|one| one.split(' ').next()) {
-            seen.entry(id).or_insert(end.index);
+    for (invoke, end) in completed(Function::Members) {
+        for id in end.elements.iter().filter_map(|member| member.split(' ').next()) {
+            // Operations are ordered by their start, so a later one may have completed earlier.
+            let first_listed = seen.entry(id).or_insert(end.index);
+            *first_listed = end.index.min(*first_listed);
+
             if was_removed_before(id, invoke) {
                 violations.push(format!(
                     "event {}: {id} is still a member after it was removed",
@@ -46,14 +54,14 @@ pub fn check(history: &History) -> Verdict {
     }
 
     let mut joined = BTreeSet::new();
-    for (invoke, end) in of(Function::Join) {
+    for (invoke, end) in completed(Function::Join) {
         let id = end.value.as_deref().unwrap_or_default();
         if !joined.insert(id) || seen.get(id).is_some_and(|at| *at < invoke.index) {
             violations.push(format!("event {}: the ID {id} was used before", end.index));
         }
     }
 
-    let last: Vec<&Event> = of(Function::Members)
+    let last: Vec<&Event> = completed(Function::Members)
         .map(|(_, end)| end)
         .filter(|end| end.key.as_deref() == Some(END))
         .collect();
@@ -69,7 +77,7 @@ pub fn check(history: &History) -> Verdict {
         }
     }
 
-    let lists = of(Function::Members).count();
+    let lists = completed(Function::Members).count();
     let checked = format!("{} removed, {} joined, {lists} lists", removed.len(), joined.len());
     Verdict { property, checked, violations }
 }
@@ -120,6 +128,18 @@ mod tests {
         check(&[ASK, LIST, begin, &new], None);
         check(&[ASK, LIST, begin, &old], Some("0a was used before"));
         check(&[begin, &new, begin, &new], Some("0c was used before"));
+    }
+
+    #[test]
+    fn an_id_counts_as_used_from_the_first_response_that_lists_it() {
+        let by_other_client = |line: &str| line.replace(r#""process":2"#, r#""process":3"#);
+        let (fast_ask, fast_list) = (by_other_client(ASK), by_other_client(LIST));
+        let begin_join = r#""process":1,"type":"invoke","f":"join""#;
+        let end_join = r#""process":1,"type":"ok","f":"join","value":"0a""#;
+
+        // The list that is requested first is the last to arrive.
+        let history = [ASK, &fast_ask, &fast_list, begin_join, end_join, LIST];
+        check(&history, Some("0a was used before"));
     }
 
     #[test]

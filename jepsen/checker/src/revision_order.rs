@@ -19,9 +19,9 @@ use crate::workloads::is_register;
 pub fn check(history: &History) -> Verdict {
     let property = "operations are linearizable, using revisions";
     let mut order = RevisionOrder::default();
-    order.gather(&history.operations);
-    order.resolve(history);
-    order.real_time(history);
+    order.collect_writes(&history.operations);
+    order.check_observed_values(history);
+    order.check_real_time(history);
 
     let resolved_count = order.resolved.len();
     let reads = order.replay(&history.operations);
@@ -59,7 +59,7 @@ fn changed(end: &Event) -> bool {
 
 /// Whether a completed operation read one key. A compare-and-set that did not write counts.
 fn reads(end: &Event) -> bool {
-    end.f == Function::Read || end.swapped == Some(false)
+    end.f == Function::Read || (end.f == Function::Cas && end.swapped == Some(false))
 }
 
 fn key_and_value(event: &Event) -> (&str, &str) {
@@ -67,16 +67,19 @@ fn key_and_value(event: &Event) -> (&str, &str) {
 }
 
 impl<'a> RevisionOrder<'a> {
-    fn violation(&mut self, at: &Event, why: impl std::fmt::Display) {
-        self.violations
-            .push(format!("event {} ({:?} of process {}): {why}", at.index, at.f, at.process));
+    fn violation(&mut self, event: &Event, why: impl std::fmt::Display) {
+        self.violations.push(format!(
+            "event {} ({:?} of process {}): {why}",
+            event.index, event.f, event.process
+        ));
     }
 
-    fn insert(&mut self, invoke: &'a Event, at: &Event, revision: i64) {
+    /// Records that the write `invoke` has `revision`, as shown by `event`.
+    fn insert(&mut self, invoke: &'a Event, event: &Event, revision: i64) {
         let (key, value) = key_and_value(invoke);
         if let Some(other) = self.by_revision.insert(revision, invoke.index) {
             self.violation(
-                at,
+                event,
                 format_args!(
                     "revision {revision} belongs to the write that began at event {other}"
                 ),
@@ -86,7 +89,7 @@ impl<'a> RevisionOrder<'a> {
     }
 
     /// Collects the writes whose revision is known.
-    fn gather(&mut self, operations: &[Operation<'a>]) {
+    fn collect_writes(&mut self, operations: &[Operation<'a>]) {
         for (number, operation) in operations.iter().enumerate().filter(|(_, op)| op.writes()) {
             let (_, value) = key_and_value(operation.invoke);
             if self.writers.insert(value, number).is_some() {
@@ -103,7 +106,7 @@ impl<'a> RevisionOrder<'a> {
 
     /// Checks that everything clients saw was written, and to that key. This also determines which
     /// writes with an unknown outcome were done.
-    fn resolve(&mut self, history: &History<'a>) {
+    fn check_observed_values(&mut self, history: &History<'a>) {
         // Keys of other workloads have their own checkers.
         let register = |event: &Event| event.key.as_deref().is_some_and(is_register);
         let responses =
@@ -123,12 +126,20 @@ impl<'a> RevisionOrder<'a> {
             } else if operation.invoke.index > event.index {
                 self.violation(event, format_args!("{value:?} was seen before it was written"));
             } else {
-                self.place(event, writer, operation, found_at);
+                self.check_observed_revision(event, writer, operation, found_at);
             }
         }
     }
 
-    fn place(&mut self, event: &Event, writer: usize, operation: &Operation<'a>, found_at: i64) {
+    /// Checks that the value in `event` was found at the revision of its write. If the outcome of that
+    /// write is unknown, the first observation determines its revision.
+    fn check_observed_revision(
+        &mut self,
+        event: &Event,
+        writer: usize,
+        operation: &Operation<'a>,
+        found_at: i64,
+    ) {
         let observed = match operation.end.filter(|end| end.kind != Kind::Info) {
             Some(end) if end.kind == Kind::Ok && changed(end) => end.revision,
             Some(_) => {
@@ -156,8 +167,8 @@ impl<'a> RevisionOrder<'a> {
 
     /// Checks that no operation has a lower revision than an operation that completed before it
     /// began.
-    fn real_time(&mut self, history: &History<'a>) {
-        let operations = history.operations_with_known_revision(|event| event.f != Function::Watch);
+    fn check_real_time(&mut self, history: &History<'a>) {
+        let operations = history.operations_with_revision_floor(|event| event.f != Function::Watch);
         for (number, (floor, operation)) in operations.enumerate() {
             let (revision, writes) = match (operation.done(), self.resolved.get(&number)) {
                 // An operation without a revision says nothing about the order.
@@ -177,7 +188,9 @@ impl<'a> RevisionOrder<'a> {
 
     /// Checks that every read saw the newest version at its revision; returns the number of reads.
     fn replay(&mut self, operations: &[Operation<'a>]) -> usize {
-        self.versions.values_mut().for_each(|versions| versions.sort_unstable());
+        for versions in self.versions.values_mut() {
+            versions.sort_unstable();
+        }
         let mut count = 0;
         for end in operations.iter().filter_map(Operation::done) {
             let (key, value) = key_and_value(end);
@@ -185,7 +198,7 @@ impl<'a> RevisionOrder<'a> {
             if reads(end) {
                 count += 1;
                 let newest = self.newest(key, revision);
-                let found = end.found_at.map(|at| (at, value));
+                let found = end.found_at.map(|found_at| (found_at, value));
                 if newest != found {
                     self.violation(
                         end,
@@ -197,31 +210,32 @@ impl<'a> RevisionOrder<'a> {
                 if end.swapped.is_some() && end.value.is_some() && end.value == end.expected {
                     self.violation(end, "it found what it expected and did not write");
                 }
-            } else if end.swapped == Some(true) {
-                self.swapped(end, revision);
+            } else if end.f == Function::Cas && end.swapped == Some(true) {
+                self.check_swap(end, revision);
             }
         }
 
         for (number, revision) in std::mem::take(&mut self.resolved) {
             if operations[number].invoke.f == Function::Cas {
-                self.swapped(operations[number].invoke, revision);
+                self.check_swap(operations[number].invoke, revision);
             }
         }
         count
     }
 
     /// A compare-and-set that wrote at a revision must have found the value it expected.
-    fn swapped(&mut self, at: &'a Event, revision: i64) {
-        let before = self.newest(key_and_value(at).0, revision - 1).map(|(_, value)| value);
-        if before != at.expected.as_deref() {
-            self.violation(at, format_args!("it wrote although the value was {before:?}"));
+    fn check_swap(&mut self, event: &'a Event, revision: i64) {
+        let before = self.newest(key_and_value(event).0, revision - 1).map(|(_, value)| value);
+        if before != event.expected.as_deref() {
+            self.violation(event, format_args!("it wrote although the value was {before:?}"));
         }
     }
 
+    /// Returns the revision and the value of `key` as of `revision`.
     fn newest(&self, key: &'a str, revision: i64) -> Option<(i64, &'a str)> {
         let versions = self.versions.get(key)?;
-        let behind = versions.partition_point(|(at, _)| *at <= revision);
-        versions[..behind].last().copied()
+        let visible = versions.partition_point(|(written_at, _)| *written_at <= revision);
+        versions[..visible].last().copied()
     }
 }
 

@@ -25,7 +25,11 @@ pub fn check(history: &History) -> Verdict {
             violations.extend(listed(event, &mut tasks).err());
             continue;
         }
-        let Some(id) = event.key.as_ref().filter(|_| is_of_task(event.f)) else { continue };
+        if !is_of_task(event.f) {
+            continue;
+        }
+        let Some(id) = &event.key else { continue };
+
         let task = tasks.entry(id.clone()).or_default();
         match event.kind {
             Kind::Invoke => drop(known_states.insert(event.process, task.state)),

@@ -10,12 +10,12 @@ use crate::history::{Event, Function, History, Kind, Operation};
 
 /// Maximum seconds between two writes through a member, for a machine that is also busy with other
 /// work.
-const BOUND: f64 = 5.0;
+const MAX_WRITE_GAP_SECONDS: f64 = 5.0;
 /// QUIC's idle timeout, in seconds. A member that restarts with a renewed key can't reset its old
 /// connections.
 const RECONNECT: f64 = 5.0;
 /// An evicted client may still be served for this long, in nanoseconds.
-const GRACE: u64 = 1_000_000_000;
+const EVICTION_GRACE_NANOS: u64 = 1_000_000_000;
 /// Faults that change which certificates are trusted but make no member unavailable.
 const FAULTS: [&str; 5] =
     ["rotate-ca", "rotate-ca-twice", "abort-ca-rotation", "rotate-tokens", "evict"];
@@ -36,25 +36,29 @@ pub fn check(history: &History) -> Verdict {
 }
 
 fn evictions(operations: &[Operation], violations: &mut Vec<String>) -> usize {
-    let evicted =
-        operations.iter().filter(|it| it.invoke.f == Function::Evict).filter_map(Operation::done);
+    let evicted = operations
+        .iter()
+        .filter(|operation| operation.invoke.f == Function::Evict)
+        .filter_map(Operation::done);
     let mut count = 0;
     for evicted in evicted {
         count += 1;
         let name = evicted.value.as_deref().unwrap_or_default();
 
         let visits = || {
-            let visits = operations.iter().filter(|it| it.invoke.f == Function::Visit);
-            visits.filter(|it| it.invoke.value.as_deref() == Some(name))
+            let visits =
+                operations.iter().filter(|operation| operation.invoke.f == Function::Visit);
+            visits.filter(|operation| operation.invoke.value.as_deref() == Some(name))
         };
-        let after = visits().filter(|it| it.invoke.time > evicted.time + GRACE);
+        let after = visits()
+            .filter(|operation| operation.invoke.time > evicted.time + EVICTION_GRACE_NANOS);
         if let Some(end) = after.clone().find_map(Operation::done) {
             violations.push(format!(
                 "event {}: {name} was served after its eviction at event {}",
                 end.index, evicted.index
             ));
         }
-        if after.count() == 0 || !visits().any(|it| it.done().is_some()) {
+        if after.count() == 0 || !visits().any(|operation| operation.done().is_some()) {
             violations.push(format!(
                 "event {}: {name} was not served before its eviction, or sent no request \
                  afterwards",
@@ -67,7 +71,7 @@ fn evictions(operations: &[Operation], violations: &mut Vec<String>) -> usize {
 
 fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
     let mut tried = BTreeMap::from([(true, 0), (false, 0)]);
-    for operation in operations.iter().filter(|it| it.invoke.f == Function::Token) {
+    for operation in operations.iter().filter(|operation| operation.invoke.f == Function::Token) {
         let old = operation.invoke.swapped == Some(true);
         *tried.entry(old).or_default() += 1;
         let wrong = match (old, operation.outcome()) {
@@ -125,21 +129,28 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
         match event.f {
             Function::Probe if event.kind == Kind::Ok && alone => {
                 let Some(node) = event.node.as_deref() else { continue };
-                if let Some(pause) = pauses.insert(node, Pause { since: event.time, bound: BOUND })
+                if let Some(pause) =
+                    pauses.insert(node, Pause { since: event.time, bound: MAX_WRITE_GAP_SECONDS })
                 {
                     end(node, pause);
                 }
             }
             Function::Break | Function::Heal => {
                 if alone {
-                    pauses.iter().for_each(|(node, pause)| end(node, *pause));
+                    for (node, pause) in pauses.iter() {
+                        end(node, *pause);
+                    }
                 }
                 if event.f == Function::Break {
                     open.push(name);
                 } else if let Some(at) = open.iter().position(|fault| *fault == name) {
                     open.remove(at);
                 }
-                let bound = if FAULTS.contains(&name) { BOUND } else { BOUND + RECONNECT };
+                let bound = if FAULTS.contains(&name) {
+                    MAX_WRITE_GAP_SECONDS
+                } else {
+                    MAX_WRITE_GAP_SECONDS + RECONNECT
+                };
                 pauses =
                     nodes.iter().map(|node| (*node, Pause { since: event.time, bound })).collect();
             }

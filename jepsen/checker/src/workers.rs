@@ -10,7 +10,7 @@ use crate::leases::{LeaderPeriods, SECOND};
 /// A session expires after 3 s, or after 6 s if its member is lost, and a lease may expire 8 s
 /// late. The remainder allows for a heartbeat that was held up in a suspended member, and for a
 /// busy machine.
-const BOUND: u64 = 25 * SECOND;
+const MAX_REPORT_DELAY_NANOS: u64 = 25 * SECOND;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -27,24 +27,28 @@ pub fn check(history: &History) -> Verdict {
         if end.f == Function::Silence {
             silent.insert(worker, end);
         }
-        let Some(last) = silent.get(worker).filter(|_| end.f == Function::Presence) else {
+        if end.f != Function::Presence {
             continue;
-        };
+        }
+        let Some(last) = silent.get(worker) else { continue };
 
-        let waited = operation
-            .invoke
-            .time
-            .saturating_sub(last.time.max(served.since(operation.invoke.time)));
-        if end.swapped == Some(true) {
+        // Time during which the cluster was unavailable does not count towards the delay.
+        let asked_at = operation.invoke.time;
+        let waiting_since = last.time.max(served.since(asked_at));
+        let waited = asked_at.saturating_sub(waiting_since);
+
+        let is_reported = end.swapped == Some(true);
+        if is_reported {
             reported += 1;
             longest = longest.max(end.time - last.time);
-        } else if waited > BOUND {
+        } else if waited > MAX_REPORT_DELAY_NANOS {
             let (at, waited) = (end.name(), waited / SECOND);
             violations.push(format!(
                 "{at}: worker {worker} is not reported, {waited} s after event {}",
                 last.index
             ));
         } else {
+            // The cluster still has time to report this worker.
             continue;
         }
         silent.remove(worker);

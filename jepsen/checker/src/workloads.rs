@@ -50,7 +50,7 @@ pub type RestoredKey = (String, String, i64, i64, i64, i64);
 /// has a description, and a name such as `token ID` that is never reused.
 pub type Records = BTreeMap<String, String>;
 
-/// What a restored cluster contains.
+/// The content of a restored cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestoreDetail {
@@ -106,7 +106,7 @@ pub enum ChangeStep {
     Delete(String, String),
 }
 
-/// What the keys are sorted by.
+/// The field by which keys are sorted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SortKey {

@@ -270,7 +270,7 @@ impl Replayed {
             }
         }
 
-        let ended = later.ended.filter(|_| with_secrets);
+        let ended = if with_secrets { later.ended } else { None };
         lost.extend(ended.map(|why| LaterRevocation::unknown(why.to_string())));
         let remedy = match later.unreadable {
             _ if ended.is_some() => {

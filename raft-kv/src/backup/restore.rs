@@ -141,9 +141,9 @@ pub struct RestoredCluster {
     /// not say when these changed after that.
     #[serde(serialize_with = "serialize_seconds")]
     pub records_time: Option<SystemTime>,
-    /// What was revoked after that time, as far as the backups know, and stays revoked.
+    /// The revocations after that time that stay in effect, as far as the backups record them.
     pub kept_revocations: Vec<String>,
-    /// What was revoked after that time and is valid again; see [`RestorePlan::undo_revocations`].
+    /// The revocations after that time that were undone; see [`RestorePlan::undo_revocations`].
     pub undone_revocations: Vec<String>,
     /// The nodes that [`RestorePlan::without`] has named, with their roles, names and IDs.
     pub removed_nodes: Vec<String>,
@@ -481,8 +481,10 @@ pub(super) fn rebuild(
     data_keys.append(&mut replayed.keys);
     state.view(|view| object_keys.collect(view, &data_keys))?;
 
-    let keys =
-        keys.filter(|_| !plan.new_secrets).map(|keys| SealingKeys { keys: data_keys, ..keys });
+    let keys = match keys {
+        Some(keys) if !plan.new_secrets => Some(SealingKeys { keys: data_keys, ..keys }),
+        _ => None,
+    };
     let time = from_millis(replayed.time);
     let records_time = replayed.records_time.map(from_millis);
 

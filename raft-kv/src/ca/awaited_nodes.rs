@@ -21,7 +21,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// How long another member may take to list its clients.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the leader knows about the nodes of one rotation.
+/// The leader's view of the nodes in one rotation.
 pub(crate) struct AwaitedNodes {
     pub(super) rotation: u64,
     since: Instant,

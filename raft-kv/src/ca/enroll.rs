@@ -150,7 +150,7 @@ impl Ca {
         let hosts = self
             .member
             .recorded(record.id)?
-            .map_or_else(Vec::new, |it| hosts_of(&it.addr, &it.client_url));
+            .map_or_else(Vec::new, |record| hosts_of(&record.addr, &record.client_url));
         let next = CertificateSpec::next_of(&record, pki::key_digest_of(&request.old)?);
         let wanted = CertificateSpec { hosts, token: token.id.clone(), ..next };
 

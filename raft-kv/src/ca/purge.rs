@@ -46,17 +46,19 @@ impl Ca {
     /// they are too few to store a new data key.
     async fn ready_voters(&self, plan: &PurgeReport) -> Result<Vec<Member>, Error> {
         let mut staying = self.member.read(read::members)?;
-        staying.retain(|it| it.role.votes() && !plan.removes(it.record.id));
+        staying.retain(|member| member.role.votes() && !plan.removes(member.record.id));
 
-        let responses = join_all(staying.iter().map(|it| self.member.responds(&it.record))).await;
+        let responses =
+            join_all(staying.iter().map(|voter| self.member.responds(&voter.record))).await;
         let ready = staying
             .iter()
             .zip(responses)
-            .filter_map(|(it, responds)| responds.then_some(it.clone()));
+            .filter_map(|(voter, responds)| responds.then_some(voter.clone()));
         let ready = Vec::from_iter(ready);
 
-        let with_data =
-            |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
+        let with_data = |voters: &[Member]| {
+            voters.iter().filter(|voter| voter.role == MemberRole::Voter).count()
+        };
         let majority = staying.len() / 2 + 1;
         if ready.len() < majority || with_data(&ready) < majority.min(with_data(&staying)).max(1) {
             let why = "too few of the remaining voters respond; start the others, name them with \
@@ -97,11 +99,11 @@ impl Ca {
     async fn secure_quorum(&self, plan: &PurgeReport, timeout: Duration) -> Result<(), Error> {
         let member = &self.member;
         let mut leaving = member.read(read::members)?;
-        leaving.retain(|it| it.role.votes() && plan.removes(it.record.id));
+        leaving.retain(|other| other.role.votes() && plan.removes(other.record.id));
 
         let ready = self.ready_voters(plan).await?;
-        let is_ready = |id: NodeId| ready.iter().any(|it| it.record.id == id);
-        let successor = ready.iter().map(|it| it.record.id).max_by_key(|id| *id == member.me);
+        let is_ready = |id: NodeId| ready.iter().any(|voter| voter.record.id == id);
+        let successor = ready.iter().map(|voter| voter.record.id).max_by_key(|id| *id == member.me);
 
         // Only this member's external signer is known to work.
         let needs_signer = member.read(read::trusted)?.active_root().key.is_none();

@@ -339,8 +339,10 @@ impl MemberRenewer {
         }
 
         // The new root issues nothing while it is being introduced.
-        let is_introducing =
-            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let is_introducing = trusted
+            .rotation
+            .as_ref()
+            .is_some_and(|rotation| rotation.phase == RotationPhase::Introduce);
         let must_migrate = !has_migrated && !is_introducing;
         if !must_migrate && !is_due && !lacks_host {
             self.failure.take_if(|_| is_valid_now(&credentials));
@@ -486,7 +488,9 @@ impl MemberRenewer {
         })?;
 
         // Put the keys back, so that they are retried until the state includes them.
-        confirmed.iter().for_each(|(id, key)| trust.note_new_key(*id, *key));
+        for (id, key) in confirmed.iter() {
+            trust.note_new_key(*id, *key);
+        }
         for nodes in confirmed.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
             let change = TrustChange::Confirmed { nodes: nodes.to_vec(), now: now_seconds() };
             self.ca.propose_trust(change).await?;
@@ -620,7 +624,8 @@ pub(crate) async fn renew_invalid(
 
     let authority = trusted.as_ref().map(TrustState::issuing_root);
     let has_external_key = authority.is_some_and(|authority| authority.key.is_none());
-    let Some(authority) = authority.filter(|_| !has_external_key || external.is_some()) else {
+    let can_sign = !has_external_key || external.is_some();
+    let (true, Some(authority)) = (can_sign, authority) else {
         if has_token {
             return Ok(credentials);
         }

@@ -65,7 +65,9 @@ fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) ->
 /// deadline is spent announcing the CA, and the second half renewing certificates. After a key
 /// compromise, there is no time for an announcement.
 fn is_announcing(trusted: &TrustState, now: SystemTime) -> bool {
-    let Some(rotation) = trusted.rotation.as_ref().filter(|it| !it.stolen && !it.aborting) else {
+    let Some(rotation) =
+        trusted.rotation.as_ref().filter(|rotation| !rotation.stolen && !rotation.aborting)
+    else {
         return false;
     };
     let next = trusted.roots.iter().find(|root| root.digest == rotation.target);
@@ -265,8 +267,13 @@ impl Ca {
         // quorum has new certificates, which would exclude all other nodes. The leader therefore
         // waits for the connected nodes until the deadline.
         let trusted = self.member.read(raft_kv_store::read::trusted)?;
-        match trusted.rotation.as_ref().filter(|it| it.stolen && SystemTime::now() < it.deadline) {
-            Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}
+        match trusted
+            .rotation
+            .as_ref()
+            .filter(|rotation| rotation.stolen && SystemTime::now() < rotation.deadline)
+        {
+            Some(rotation)
+                if awaited.as_ref().is_some_and(|awaited| awaited.rotation == rotation.id) => {}
             Some(rotation) => *awaited = Some(AwaitedNodes::find(&self.member, rotation.id).await?),
             None => *awaited = None,
         }
@@ -286,7 +293,8 @@ impl Ca {
                 self.propose_trust(TrustChange::Reissue { id }).await
             }
             RotationAction::Settle { id, pending } => {
-                if let Some(awaited) = awaited.as_mut().filter(|_| !pending.is_empty())
+                if !pending.is_empty()
+                    && let Some(awaited) = awaited.as_mut()
                     && awaited.include_any(&self.member, &pending).await?
                 {
                     return Ok(());

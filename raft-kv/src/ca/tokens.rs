@@ -61,8 +61,9 @@ pub(crate) fn belongs_to_cluster(
             let secret = token.secret();
             let known = raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?;
             // If the stored token cannot be decrypted, assume that it matches.
-            let differs =
-                |record: &TokenRecord| secret_of(record, keyring).is_ok_and(|it| it != secret);
+            let differs = |record: &TokenRecord| {
+                secret_of(record, keyring).is_ok_and(|stored| stored != secret)
+            };
             known.is_some_and(|record| !differs(&record))
         }
     })

@@ -38,7 +38,7 @@ use crate::member::network::transport::MemberTransport;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two rounds. It limits the work that a node with a valid certificate but without a
 /// record can cause.
-const PAUSE: Duration = Duration::from_millis(200);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The background task that begins and ends provisional admissions.
 pub(crate) struct UnknownPeers {
@@ -71,7 +71,7 @@ impl UnknownPeers {
             tokio::join!(confirmations, self.probe_addresses());
 
             self.warn_if_out_of_date(&unknown);
-            sleep(PAUSE).await;
+            sleep(ROUND_INTERVAL).await;
         }
     }
 

@@ -41,9 +41,9 @@ use crate::backup::secrets::Encryption;
 use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
-/// The first pause after a failure. It doubles up to [`LONGEST_PAUSE`].
-const PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The first pause after a failure. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The minimum time between two files, unless the size limit is reached.
 const SHORTEST: Duration = Duration::from_millis(10);
 /// The archiver checks for removed files at this multiple of [`ArchivePlan::every`], or every
@@ -192,7 +192,7 @@ impl Client {
         self.check_archive_plan(&dir, plan).await?;
 
         let mut archive = ArchiveDir::open(dir)?;
-        let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut progress = ArchiveProgress {
             has_begun: false,
             archived: 0,
@@ -416,7 +416,7 @@ impl Client {
                             let why = format!("the full backup failed: {error}");
                             session.progress.reporter.set_full_backup_failure(Some(&why));
                             session.report_failure(why);
-                            earliest_full = Instant::now() + LONGEST_PAUSE;
+                            earliest_full = Instant::now() + MAX_BACKOFF;
                         }
                     }
                 }
@@ -664,9 +664,11 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, '_, F> {
         for change in changes {
             // Keep the times in order and out of the future, even if the leader's clock was wrong.
             let (revision, time) = (change.events.revision, change.time);
-            let latest = self.target.as_ref().map_or(i64::MAX, |it| it.time);
+            let latest = self.target.as_ref().map_or(i64::MAX, |target| target.time);
             let at = time.min(latest).min(self.archive.now()).max(self.earliest_time());
-            if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
+            if !self.has_reported_clock
+                && let Some(why) = misdated(revision, time, at)
+            {
                 self.has_reported_clock = true;
                 self.report_failure(why);
             }

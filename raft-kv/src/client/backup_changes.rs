@@ -94,7 +94,8 @@ impl Client {
         let requested = Instant::now();
 
         while reader.attempts <= MAX_ATTEMPTS {
-            let key_created = key.filter(|_| reader.request.from.is_none()).map(BackupKey::created);
+            let is_first_page = reader.request.from.is_none();
+            let key_created = if is_first_page { key.map(BackupKey::created) } else { None };
             let before = now_millis();
             let (header, ArchivedRecords { page, keys, time, needs_key, root }) = self
                 .send(call::ArchivedRecords { page: reader.request.clone(), key_created })

@@ -47,7 +47,7 @@ pub(super) struct ArchiverReporter {
     news: watch::Sender<News>,
 }
 
-/// What has happened since the last report.
+/// The events since the last report.
 #[derive(Default)]
 struct News {
     progress: Option<BackupReport>,

@@ -24,7 +24,7 @@ use crate::runtime::stages::StageRecorder;
 const LEASE_TTL: Duration = Duration::from_secs(60);
 /// The pause before users and roles are looked up again. If this member has not received a change
 /// yet, it will receive it with the next heartbeat.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The maximum number of lookups. More would be needed only if the users changed constantly, or if
 /// this member received no updates.
 const MAX_LOOKUPS: usize = 200;
@@ -223,7 +223,7 @@ impl Election {
                 Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {}
                 done => return done,
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(Rejection::Auth(AuthRejection::OldRevision).into())
     }

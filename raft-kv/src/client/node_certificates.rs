@@ -75,7 +75,10 @@ impl LocalMember {
             let service = member.here.service()?;
             let certificate = Some(&certificate);
             let caller = service.access.caller(None, certificate).ok();
-            let caller = caller.filter(|_| !is_worker).unwrap_or(Caller::Anonymous);
+            let caller = match caller {
+                Some(caller) if !is_worker => caller,
+                _ => Caller::Anonymous,
+            };
 
             let call = Request::Trust(CaRequest::Renew { request: request.clone() });
             let renewed = renew(&service.ca, certificate, &request);

@@ -27,7 +27,7 @@ use crate::service::access::token_uses::TokenInUse;
 use crate::service::handlers::export::{ExportStream, SendBlock};
 use crate::service::handlers::watch_set::WatchSet;
 
-/// What an administrator is about to do: see [`LocalMember::may_perform`].
+/// An action that an administrator is about to take; see [`LocalMember::may_perform`].
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub enum AdminAction {

@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// A member that has kept a watch open for this long has served it, even if there was no event.
 const SERVED: Duration = Duration::from_secs(1);
 /// The pause after a member has accepted the watch and closed it immediately.
-const PAUSE: Duration = Duration::from_millis(50);
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
 enum WatchSource {
     Local(Box<LocalWatch>),
@@ -163,14 +163,16 @@ impl RemoteWatch {
     async fn resume(&mut self) -> Result<(), Error> {
         let deadline = self.outage.attempt(Instant::now());
         if self.outage.tries > 2 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(REOPEN_DELAY).await;
         }
 
         let mut begun = self.begin(deadline).await;
         // A failed handshake is retried too, so that an impostor at a member's address cannot end
         // the watch any sooner than an unreachable member would.
-        while begun.as_ref().is_err_and(Error::is_transient) && Instant::now() + PAUSE < deadline {
-            tokio::time::sleep(PAUSE).await;
+        while begun.as_ref().is_err_and(Error::is_transient)
+            && Instant::now() + REOPEN_DELAY < deadline
+        {
+            tokio::time::sleep(REOPEN_DELAY).await;
             begun = self.begin(deadline).await;
         }
 
@@ -352,8 +354,8 @@ mod tests {
         assert_eq!(outage.attempt(start), start + TIMEOUT);
         // A member that closes the watch at once does not end the outage.
         outage.accepted = Some(start);
-        assert_eq!(outage.attempt(start + PAUSE), start + TIMEOUT);
-        outage.accepted = Some(start + PAUSE);
+        assert_eq!(outage.attempt(start + REOPEN_DELAY), start + TIMEOUT);
+        outage.accepted = Some(start + REOPEN_DELAY);
         let later = start + 2 * TIMEOUT;
         assert_eq!(outage.attempt(later), later + TIMEOUT);
         assert_eq!(outage.tries, 1);

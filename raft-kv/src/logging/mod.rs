@@ -99,7 +99,9 @@ pub fn eprint(text: impl Into<Vec<u8>>) {
 /// Waits until all earlier lines are written, for at most
 /// [`LOG_FLUSH_TIMEOUT`](crate::limits::LOG_FLUSH_TIMEOUT) for each of the two streams.
 pub fn flush() {
-    [&STDERR, &STDOUT].into_iter().filter_map(OnceLock::get).for_each(|queue| queue.flush());
+    for queue in [&STDERR, &STDOUT].into_iter().filter_map(OnceLock::get) {
+        queue.flush();
+    }
 }
 
 /// The number of log lines that this process has lost.
@@ -107,7 +109,7 @@ pub fn lost_lines() -> u64 {
     STDERR.get().map_or(0, |queue| queue.lost())
 }
 
-/// What is wrong with the log, if anything.
+/// Returns the problem with the log, if there is one.
 pub(crate) fn problem() -> Option<String> {
     STDERR.get()?.problem()
 }

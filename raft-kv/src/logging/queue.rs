@@ -228,8 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// What the thread writes to a disk that is full after `room` bytes, until one write has
-    /// failed.
+    /// Returns the text that the thread writes, up to its first failed write, to a disk that is
+    /// full after `room` bytes.
     fn drain(queue: &LineQueue, room: usize) -> String {
         let room = Cell::new(room);
         let mut file = Vec::new();

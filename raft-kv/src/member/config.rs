@@ -459,7 +459,7 @@ impl Readmission {
     }
 }
 
-/// What a locked member does when it starts.
+/// How a locked member behaves when it starts.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum UnlockMode {

@@ -35,7 +35,7 @@ pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 type ControllerObserver = Box<dyn Fn() -> Option<raft_kv_orchestration::ControllerStatus> + Send>;
 
-/// What the request handlers and background tasks of a running member share.
+/// The state that the request handlers and background tasks of a running member share.
 pub(crate) struct MemberContext {
     pub(crate) runtime: Arc<NodeRuntime>,
     pub(crate) cluster: ClusterId,

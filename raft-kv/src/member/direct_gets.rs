@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// A get that takes longer than this has waited for the disk or for the processor.
-const SLOW: Duration = Duration::from_micros(200);
+const SLOW_GET_THRESHOLD: Duration = Duration::from_micros(200);
 /// Slow gets may take up a third of the time. On a busy machine, a smaller budget would be used up
 /// by gets that merely wait for the processor.
 const SLOW_COST: u32 = 3;
@@ -50,7 +50,7 @@ impl DirectGets {
     }
 
     fn charge(&self, began: Duration, took: Duration) {
-        if took < SLOW {
+        if took < SLOW_GET_THRESHOLD {
             return;
         }
         let cost = took * if took < VERY_SLOW { SLOW_COST } else { VERY_SLOW_COST };

@@ -153,7 +153,8 @@ impl AlertReconciler {
         let (_, info) = self.leader.info().await?;
         let (_, members) = self.leader.members().await?;
 
-        let was_inactive = |id| before.iter().any(|it| it.member == id && !it.active);
+        let was_inactive =
+            |id| before.iter().any(|follower| follower.member == id && !follower.active);
         let is_down = |follower: &Follower| !follower.active && was_inactive(follower.member);
         let (down, up): (Vec<Follower>, Vec<Follower>) =
             info.followers.iter().copied().partition(is_down);
@@ -368,8 +369,14 @@ fn member_alerts(
 ) -> ActiveAlerts {
     let name = |id: NodeId| named(name_in(members, id), id);
     let about = |id: NodeId, what: &str| (id.to_string(), format!("member {} {what}", name(id)));
-    let down = down.iter().map(|it| about(it.member, "does not respond to the leader")).collect();
-    let lagging = up.iter().filter_map(|it| Some(about(it.member, &lag_text(it)?))).collect();
+    let down = down
+        .iter()
+        .map(|follower| about(follower.member, "does not respond to the leader"))
+        .collect();
+    let lagging = up
+        .iter()
+        .filter_map(|follower| Some(about(follower.member, &lag_text(follower)?)))
+        .collect();
 
     let full = |id: &NodeId| {
         format!("the disk of member {} is nearly full: writes are rejected", name(*id))
@@ -503,7 +510,7 @@ mod tests {
         let mut check = |now, subjects: &[&str]| {
             let active = subjects
                 .iter()
-                .map(|it| ((AlertKind::MemberDown, (*it).to_owned()), String::new()));
+                .map(|subject| ((AlertKind::MemberDown, (*subject).to_owned()), String::new()));
             update(&mut alerts, active.collect(), from_seconds(now));
             let times = |alert: &Alert| (alert.subject.clone(), alert.first, alert.ended);
             alerts.iter().map(times).collect::<Vec<_>>()
@@ -569,8 +576,9 @@ mod tests {
 
     #[test]
     fn many_subjects_share_one_alert() {
-        let each =
-            |count: usize| (0..count).map(|it| (it.to_string(), String::new())).collect::<Vec<_>>();
+        let each = |count: usize| {
+            (0..count).map(|number| (number.to_string(), String::new())).collect::<Vec<_>>()
+        };
         let of = |count| combine(AlertKind::NodeDown, each(count), "nodes", "nodes are down");
         assert_eq!(of(MAX_SEPARATE_NODE_ALERTS).len(), MAX_SEPARATE_NODE_ALERTS);
         let all = of(MAX_SEPARATE_NODE_ALERTS + 1);

@@ -54,7 +54,7 @@ const TEMPORARY_DIRS: [&str; 3] = ["checkpoints", "incoming", "copies"];
 pub struct CheckReport {
     /// All problems, the most severe first.
     pub problems: Vec<Problem>,
-    /// What could not be checked, and why.
+    /// The checks that could not be made, each with the reason.
     pub unseen: Vec<String>,
     /// Summary of the Raft log, if it is readable.
     pub log: Option<LogSummary>,

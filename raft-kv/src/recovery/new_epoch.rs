@@ -145,7 +145,7 @@ fn reject_damaged_state(dir: &DataDir) -> Result<(), StorageFailure> {
     })
 }
 
-/// What a recovery needs to know about a state.
+/// The facts about a state that a recovery depends on.
 struct StateSummary {
     applied: SnapshotMeta,
     members: Vec<Member>,

@@ -42,7 +42,7 @@ setters!(RecoverOptions {
     tuning: Tuning,
 });
 
-/// What a recovery found, what it keeps, and what may be lost.
+/// The report of a recovery: what it found, what it keeps, and what may be lost.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovery {
     /// The cluster's ID, which does not change.
@@ -84,8 +84,8 @@ pub struct Recovery {
     /// The subdirectory of the data directory that holds the old content; empty before the
     /// recovery.
     pub set_aside: String,
-    /// What [`RecoverOptions::purge`] did. Before the recovery, this is what it would do, judging
-    /// by the state alone without the log.
+    /// The changes made by [`RecoverOptions::purge`]. Before the recovery, this is what it would
+    /// do, judging by the state alone without the log.
     pub purged: Option<PurgeReport>,
 }
 

@@ -448,7 +448,9 @@ impl ApplyStage {
             if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
 
         // Requests for a physical compaction wait for this.
-        if let Some(compacted) = self.applier.compacted().filter(|_| !self.applier.has_garbage()) {
+        if let Some(compacted) = self.applier.compacted()
+            && !self.applier.has_garbage()
+        {
             self.collected
                 .send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
         }

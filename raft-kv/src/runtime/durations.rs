@@ -22,7 +22,7 @@ pub struct StageDurations {
     pub read_index: Histogram,
 }
 
-/// What the threads of a node have counted since its start.
+/// The events that a node's threads have counted since it started.
 #[derive(Debug, Default)]
 pub struct EventCounts {
     /// Keys that were written.

@@ -568,7 +568,7 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskMeasured(measurement)));
     }
 
-    /// What the engine has concluded from the latest measurements of all disks.
+    /// Returns the engine's conclusions from the latest measurements of all disks.
     pub async fn disk_outlook(&self) -> Result<DiskOutlook, Error> {
         self.ask_engine(RaftThreadMessage::DiskOutlook).await
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raft_kv_engine::apply::ApplyReport;
 use raft_kv_types::{MemberKind, NodeId};
 
-/// What the applied state says about this member.
+/// This member's kind, according to the applied state.
 pub(super) struct OwnKind {
     me: NodeId,
     is_known: AtomicBool,

@@ -60,7 +60,9 @@ impl Drop for PeerRuntime {
         drop(self.running.take());
         // A task on this thread may briefly hold the last reference, and a thread cannot join
         // itself.
-        if let Some(thread) = self.thread.take().filter(|_| !is_current) {
+        if let Some(thread) = self.thread.take()
+            && !is_current
+        {
             let _ = thread.join();
         }
     }

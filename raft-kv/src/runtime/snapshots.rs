@@ -294,7 +294,9 @@ mod tests {
         assert!(all.take(9).exists());
         assert!(!all.take(7).exists(), "never made");
 
-        (0..3).for_each(|_| all.release());
+        for _ in 0..3 {
+            all.release();
+        }
         assert!(first.exists());
         all.release();
         assert!(!first.exists() && all.take(9).exists());

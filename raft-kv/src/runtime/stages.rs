@@ -30,7 +30,7 @@ tokio::task_local! {
 /// A stage of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stage {
-    /// What the request waited for.
+    /// The name of the stage that the request waited for.
     pub name: &'static str,
     /// When the stage began.
     pub begin: Instant,

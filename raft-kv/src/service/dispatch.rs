@@ -435,7 +435,7 @@ impl Service {
 
         // A read can safely be repeated. Storing its response would let readers use up disk space.
         let is_read = matches!(&command, Command::Txn(txn) if !txn.has_writes());
-        let idempotency_key = idempotency_key.filter(|_| !is_read);
+        let idempotency_key = if is_read { None } else { idempotency_key };
 
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };

@@ -8,7 +8,7 @@ use crate::member::memory_shares::MemoryShare;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct MemoryUse {
-    /// What the memory is for.
+    /// The purpose of the memory.
     pub share: MemoryShare,
     /// The size of the share, in bytes.
     pub size: usize,

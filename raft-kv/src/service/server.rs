@@ -172,7 +172,8 @@ async fn respond(
 
     // A write cannot be repeated, so its response keeps `reservation` while it waits for memory.
     let bytes = frame.len();
-    let Some(call) = repeatable_call.filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES) else {
+    let needs_memory = bytes > UNCOUNTED_RESPONSE_BYTES;
+    let (true, Some(call)) = (needs_memory, repeatable_call) else {
         return stream.send_last(frame).await;
     };
     if let Some(turn) = stream.try_reserve(bytes) {
@@ -340,7 +341,7 @@ fn stranger(from: SocketAddr) -> RequestOrigin {
     RequestOrigin { caller: Caller::Anonymous, from: Some(from), ..RequestOrigin::default() }
 }
 
-/// What a joining node has claimed or proved on its connection.
+/// The claims and proofs that a joining node has presented on its connection.
 #[derive(Default)]
 struct Joiner {
     /// The node is in the list of members that bootstrap the cluster.

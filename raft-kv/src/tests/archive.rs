@@ -361,8 +361,8 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     client.rotate_ca(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
     let target = eventually("the rotation waits only for the client", async || {
         let status = client.ca_status().await.ok()?;
-        Some(status.rotation?.target)
-            .filter(|_| status.pending == [behind.identity().unwrap().node])
+        let target = status.rotation?.target;
+        (status.pending == [behind.identity().unwrap().node]).then_some(target)
     })
     .await;
 

@@ -71,7 +71,10 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
         );
     }
     let failures = node.client().info().await.unwrap().1.background_failures;
-    assert!(failures.iter().any(|it| it.task == "fails" && it.why == "a reason"), "{failures:?}");
+    assert!(
+        failures.iter().any(|failure| failure.task == "fails" && failure.why == "a reason"),
+        "{failures:?}"
+    );
     assert!(node.local().metrics().await.unwrap().background_tasks.contains(&("hangs", true)));
 
     release.notify_one();

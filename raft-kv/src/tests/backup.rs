@@ -292,7 +292,7 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
             assert_eq!(error.to_string(), found.to_string());
             let left: Vec<_> = fs::read_dir(&member_config.data_dir)
                 .unwrap()
-                .map(|it| it.unwrap().file_name())
+                .map(|entry| entry.unwrap().file_name())
                 .collect();
             assert_eq!(left, ["lock"]);
         }

@@ -128,7 +128,9 @@ async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
     a.shutdown().await.unwrap();
     retried(async || c.client().remove_member(removed, true).await).await;
     b.shutdown().await.unwrap();
-    listed.iter().for_each(|config| fs::remove_dir_all(&config.data_dir).unwrap());
+    for config in listed.iter() {
+        fs::remove_dir_all(&config.data_dir).unwrap();
+    }
 
     let listening = listed[1]
         .clone()
@@ -614,7 +616,7 @@ async fn a_restore_on_every_member_makes_no_second_cluster() {
     old.client().backup(&file, None, false).await.unwrap();
     shut_down([old]).await;
     let configs = Vec::from_iter(
-        configs(dir.path(), &["a", "b", "c"]).into_iter().map(|it| it.no_create(true)),
+        configs(dir.path(), &["a", "b", "c"]).into_iter().map(|config| config.no_create(true)),
     );
     let token: ClusterToken = configs[0].join.as_ref().unwrap().token.0.parse().unwrap();
     let plan = RestorePlan::default().cluster_token(token);

@@ -134,7 +134,9 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
 
     let (_, members) = client.members().await.unwrap();
     assert!(
-        members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner),
+        members
+            .iter()
+            .any(|member| member.record.name == "b" && member.role == MemberRole::Learner),
         "{members:?}"
     );
 

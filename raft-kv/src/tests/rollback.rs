@@ -26,11 +26,11 @@ fn keys(differences: &[KeyChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
     let text = |bytes: &Bytes| std::str::from_utf8(bytes).unwrap().to_owned().leak() as &str;
     differences
         .iter()
-        .map(|it| {
+        .map(|entry| {
             (
-                text(&it.key),
-                it.old.as_ref().map(|kv| text(&kv.value)),
-                it.new.as_ref().map(|kv| text(&kv.value)),
+                text(&entry.key),
+                entry.old.as_ref().map(|kv| text(&kv.value)),
+                entry.new.as_ref().map(|kv| text(&kv.value)),
             )
         })
         .collect()

@@ -302,8 +302,9 @@ async fn a_cluster_with_expired_certificates_restarts() {
 
     until("all certificates have expired", async || {
         let now = std::time::SystemTime::now();
-        let is_expired =
-            |it: &Credentials| now > raft_kv_pki::certificate_validity(&it.chain[0]).unwrap().1;
+        let is_expired = |credentials: &Credentials| {
+            now > raft_kv_pki::certificate_validity(&credentials.chain[0]).unwrap().1
+        };
         last.iter().all(is_expired)
     })
     .await;

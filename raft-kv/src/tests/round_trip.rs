@@ -56,7 +56,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the cluster had at one revision.
+/// The content of the cluster at one revision.
 #[derive(Clone, Default)]
 struct Moment {
     revision: Revision,

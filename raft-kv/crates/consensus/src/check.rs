@@ -46,7 +46,7 @@ pub struct Problem {
     pub file: String,
     /// The offset in bytes, if known.
     pub offset: Option<u64>,
-    /// What is wrong.
+    /// A description of the problem.
     pub description: String,
     /// How serious it is.
     pub severity: Severity,

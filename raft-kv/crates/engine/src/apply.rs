@@ -25,7 +25,7 @@ pub enum ApplyWork {
     Install(SnapshotMeta),
 }
 
-/// What a member must know about authentication without reading its state.
+/// The authentication settings that a member must know without reading its state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AuthSummary {
     /// The revision of users and roles.
@@ -34,7 +34,7 @@ pub struct AuthSummary {
     pub enabled: bool,
 }
 
-/// What the apply stage reports to the loop.
+/// A report from the apply stage to the loop.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ApplyReport {
     /// The last entry in the state, with the configuration.
@@ -79,7 +79,7 @@ pub struct ApplyReport {
     pub erase_to: Index,
     /// The space in use, and whether requests that need space are rejected.
     pub space: SpaceStatus,
-    /// What the state has written to the disk, and what it will have to write.
+    /// The bytes that the state has written to disk, and the bytes that it still has to write.
     pub disk_usage: DiskUsage,
     /// The disk space for the history.
     pub disk_share: DiskShare,

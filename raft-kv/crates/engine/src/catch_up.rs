@@ -84,7 +84,8 @@ impl CatchUpTracker {
 impl LaggingMember {
     fn needed_after(&self, now: Duration) -> Option<Index> {
         let is_progressing = now < self.progressed_at + CATCH_UP_STALL_TIMEOUT;
-        self.snapshot.filter(|_| is_progressing).map(|snapshot| snapshot.max(self.matched))
+        let snapshot = self.snapshot?;
+        is_progressing.then(|| snapshot.max(self.matched))
     }
 
     fn update(&mut self, now: Duration, progress: &FollowerProgress, status: &RaftStatus) {

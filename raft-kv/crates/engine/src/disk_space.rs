@@ -21,7 +21,7 @@ impl<L: LogView> Engine<L> {
         self
     }
 
-    /// What this member has concluded from the latest measurements.
+    /// Returns this member's conclusions from the latest disk measurements.
     pub fn disk_outlook(&self, now: Duration) -> DiskOutlook {
         DiskOutlook {
             space: self.disk.space,

@@ -23,7 +23,7 @@ const MAX_EXTRA_DELAY: Duration = Duration::from_millis(200);
 const LAG_MEMORY: Duration = Duration::from_secs(5);
 /// The period over which a follower's speed is measured. A follower that sends no report in this
 /// period is ignored.
-const SPAN: Duration = Duration::from_secs(2);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(2);
 /// The backlog, in entries, that every follower is allowed.
 const MIN_BACKLOG: Index = 4;
 /// The log may grow by one entry after it has not grown for this long.
@@ -31,7 +31,7 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_millis(500);
 /// A follower hangs, and is ignored, if its state machine has not completed a step for this long.
 const MAX_APPLY_PAUSE: Duration = Duration::from_secs(10);
 
-/// What a leader knows about the speed of its followers.
+/// The leader's estimates of its followers' speed.
 #[derive(Debug, Default)]
 pub(crate) struct FlowControl(BTreeMap<NodeId, FollowerSpeed>);
 
@@ -74,17 +74,17 @@ impl FlowControl {
         if applied > before || health.apply_delay.is_zero() {
             follower.advanced_at = now;
         }
-        let stands_still = now >= follower.advanced_at + SPAN;
+        let stands_still = now >= follower.advanced_at + MEASUREMENT_PERIOD;
         let hangs = health.apply_pause > MAX_APPLY_PAUSE;
-        follower.works_until = if hangs { now } else { now + SPAN };
+        follower.works_until = if hangs { now } else { now + MEASUREMENT_PERIOD };
         if health.apply_delay > own_delay + MAX_EXTRA_DELAY {
             follower.lags_until = now + LAG_MEMORY;
         }
 
-        follower.reports.retain(|(at, _)| now < *at + SPAN);
+        follower.reports.retain(|(at, _)| now < *at + MEASUREMENT_PERIOD);
         follower.reports.push_back((now, applied));
         let (_, oldest) = follower.reports[0];
-        let per_second = applied.saturating_sub(oldest) / SPAN.as_secs();
+        let per_second = applied.saturating_sub(oldest) / MEASUREMENT_PERIOD.as_secs();
 
         if std::mem::replace(&mut follower.last_index, last_index) != last_index {
             follower.log_grew_at = now;

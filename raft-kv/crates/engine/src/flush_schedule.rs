@@ -50,7 +50,7 @@ impl Default for LogRetention {
     }
 }
 
-/// What was applied since the last flush, and the flush in progress.
+/// Tracks the changes applied since the last flush, and the flush in progress.
 #[derive(Debug, Default)]
 pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,

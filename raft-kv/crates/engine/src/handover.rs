@@ -137,9 +137,10 @@ impl<L: LogView> Engine<L> {
             if client_delay > self.election_timeout { 0 } else { self.applied.index };
         let is_better =
             |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
-        let successor = self.best_successor(now, is_better).filter(|_| can_be_elected);
+        let may_hand_over = can_be_elected && !mutation!(StalledLeaderStays);
+        let successor = if may_hand_over { self.best_successor(now, is_better) } else { None };
 
-        let Some(to) = successor.filter(|_| !mutation!(StalledLeaderStays)) else {
+        let Some(to) = successor else {
             if let Some(omitted) = STALLED.admit() {
                 tracing::warn!(
                     ?sync_delay,

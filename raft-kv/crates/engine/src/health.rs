@@ -12,7 +12,7 @@ use crate::limits::TICK;
 /// heartbeats.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
-/// What a follower reports.
+/// A follower's report on its health.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
     /// The last applied entry.

@@ -159,7 +159,9 @@ impl LeaseTimers {
     /// Gives every lease its full time to live, because this member has become the leader.
     pub fn start_leading(&mut self, now: Duration) {
         self.deadlines = Some(LeaseDeadlines::default());
-        self.granted.values_mut().for_each(|grant| grant.is_renewed = false);
+        for grant in self.granted.values_mut() {
+            grant.is_renewed = false;
+        }
 
         for (id, Grant { ttl, .. }) in self.granted.clone() {
             let time =
@@ -203,7 +205,9 @@ impl LeaseTimers {
 
     /// Notes that the log up to `index` has an expiry of these leases.
     pub fn expiry_logged(&mut self, ids: Vec<LeaseId>, index: Index) {
-        if let Some(deadlines) = self.deadlines.as_mut().filter(|_| !ids.is_empty()) {
+        if !ids.is_empty()
+            && let Some(deadlines) = &mut self.deadlines
+        {
             deadlines.logged.push_back((index, ids));
         }
     }
@@ -485,7 +489,9 @@ mod tests {
 
         // None of these expiries is applied yet: they cost nothing until they are proposed again.
         let before = looked_at(&leases);
-        (0..1_000).for_each(|_| assert_eq!(leases.expire(s(106)), NONE));
+        for _ in 0..1_000 {
+            assert_eq!(leases.expire(s(106)), NONE);
+        }
         assert_eq!(looked_at(&leases) - before, 1_000);
         let again: usize = [(); 4].map(|()| leases.expire(s(110)).len()).iter().sum();
         assert_eq!(again, 1_000);

@@ -110,7 +110,8 @@ impl OutgoingSnapshots {
     /// The entry after which the log is needed by the receivers of the checkpoint. A checkpoint
     /// that only waits for another attempt does not count if the log `keeps_little`.
     pub(crate) fn needed_after(&self, now: Duration, keeps_little: bool) -> Option<Index> {
-        self.checkpoint
-            .filter(|_| !self.sending.is_empty() || (now < self.keep_until && !keeps_little))
+        let is_being_sent = !self.sending.is_empty();
+        let is_kept_for_retry = now < self.keep_until && !keeps_little;
+        if is_being_sent || is_kept_for_retry { self.checkpoint } else { None }
     }
 }

@@ -21,7 +21,7 @@ use raft_kv_types::{ConfProposal, NodeId, RequestId, Term};
 use crate::request::{LocalRequest, NodeRequest, Ticket};
 use crate::{limits, mutation};
 
-/// What a membership change counts towards [`limits::MAX_WAITING_BYTES`].
+/// The bytes that a membership change counts towards [`limits::MAX_WAITING_BYTES`].
 const CONF_CHANGE_BYTES: usize = 256;
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ struct ActiveAttempt {
     has_started_job: bool,
 }
 
-/// What an attempt adds to the log.
+/// The proposal that an attempt adds to the log.
 #[derive(Debug)]
 pub enum Attempt {
     /// A command.
@@ -459,13 +459,13 @@ mod tests {
                     Event::Tick(now) => {
                         let finished = pending.tick(Duration::from_secs(now), false);
                         check_ended(&finished, &mut open, &pending);
-                        finished.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        for (ticket, _) in finished { answer(ticket); }
                         assert!(pending.queue.len() <= pending.len(), "the queue holds requests that were removed");
                     }
                     Event::Stop => {
                         let finished = pending.stop();
                         check_ended(&finished, &mut open, &pending);
-                        finished.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        for (ticket, _) in finished { answer(ticket); }
                         assert!(pending.is_empty());
                     }
                 }
@@ -473,7 +473,7 @@ mod tests {
                 assert_eq!(pending.deadlines.len(), pending.len());
             }
 
-            pending.stop().into_iter().for_each(|(ticket, _)| answer(ticket));
+            for (ticket, _) in pending.stop() { answer(ticket); }
             assert_eq!(answered.len() as u64, asked);
             assert_eq!(pending.bytes, 0);
             assert_eq!(pending.attempts.len(), 0);
@@ -544,7 +544,9 @@ mod tests {
     #[test]
     fn only_closed_requests_are_retried() {
         let mut pending = PendingRequests::new(ME, BOOT);
-        (1..=3).for_each(|ticket| pending.add(local_request(ticket, 50)).unwrap());
+        for ticket in 1..=3 {
+            pending.add(local_request(ticket, 50)).unwrap();
+        }
 
         let mut made = |second| {
             let (attempt, _) =
@@ -591,7 +593,9 @@ mod tests {
     fn too_many_requests_are_rejected() {
         let mut pending = PendingRequests::new(ME, BOOT);
         let most = limits::MAX_WAITING_REQUESTS as u64;
-        (1..=most).for_each(|ticket| pending.add(local_request(ticket, 5)).unwrap());
+        for ticket in 1..=most {
+            pending.add(local_request(ticket, 5)).unwrap();
+        }
         assert_eq!(pending.add(local_request(most + 1, 5)), Err(Error::NotDone(NotDone::Busy)));
         assert_eq!(pending.len() as u64, most);
     }

@@ -256,7 +256,9 @@ mod tests {
 
     fn with(readers: &[Ticket]) -> ReadIndexQueue {
         let mut reads = ReadIndexQueue::new(ME, 7);
-        readers.iter().for_each(|ticket| reads.add(IndexWaiter::Local(*ticket)));
+        for ticket in readers.iter() {
+            reads.add(IndexWaiter::Local(*ticket));
+        }
         reads
     }
 
@@ -343,9 +345,13 @@ mod tests {
         let mut reads = with(&[1, 2]);
         let context = reads.start(ME, ZERO).unwrap();
         reads.confirm(ME, context, 5);
-        [3, 4].into_iter().for_each(|ticket| reads.add(IndexWaiter::Local(ticket)));
+        for ticket in [3, 4] {
+            reads.add(IndexWaiter::Local(ticket));
+        }
         reads.start(ME, ZERO).unwrap();
-        [5, 6].into_iter().for_each(|ticket| reads.add(IndexWaiter::Local(ticket)));
+        for ticket in [5, 6] {
+            reads.add(IndexWaiter::Local(ticket));
+        }
         reads.forget(|ticket| ticket % 2 == 0);
         assert_eq!(reads.len(), 3);
         reads.forget(|_| true);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_types::NodeId;
 
-/// What a leader has heard since its first tick in office. Empty on other members.
+/// When a leader last heard from each member since its first tick as leader. Empty on other members.
 #[derive(Debug, Default)]
 pub(crate) struct Responders {
     led_since: Option<Duration>,

@@ -23,7 +23,7 @@ use crate::limits;
 /// How long to wait for the remaining responses after enough have arrived.
 const REMAINING_RESPONSES_TIMEOUT: Duration = limits::TICK.saturating_mul(10);
 
-/// What this member knows of all members' incarnations, including its own.
+/// This member's knowledge of all members' incarnations, including its own.
 pub(crate) struct StaleDirectoryCheck {
     pub(crate) incarnation: Incarnation,
     /// The term and the last log entry at the start.

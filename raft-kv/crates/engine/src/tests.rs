@@ -204,7 +204,9 @@ impl TestCluster {
     }
 
     fn run_for(&mut self, time: Duration) {
-        (0..time.div_duration_f64(limits::TICK) as u32).for_each(|_| self.tick());
+        for _ in 0..time.div_duration_f64(limits::TICK) as u32 {
+            self.tick();
+        }
     }
 
     /// The disk of a member completes the writes that wait, and none after them until the next
@@ -505,7 +507,9 @@ fn revisions_from_a_delayed_frame() -> i64 {
     assert!(cluster.now - began < Duration::from_secs(2), "long before its deadline");
     cluster.frames.extend(late);
     cluster.deliver();
-    (0..20).for_each(|_| cluster.tick());
+    for _ in 0..20 {
+        cluster.tick();
+    }
     assert_eq!(cluster.leader(), Some(leader));
     cluster.revision(leader) - before
 }
@@ -564,7 +568,9 @@ fn a_slow_request_is_done_once() {
     assert_eq!(cluster.revision(leader), before + 1);
     cluster.resume_apply(follower);
     cluster.wait_for(follower, ticket).unwrap();
-    (0..20).for_each(|_| cluster.tick());
+    for _ in 0..20 {
+        cluster.tick();
+    }
     assert_eq!(cluster.revision(leader), before + 1);
 }
 
@@ -576,7 +582,9 @@ fn request_without_quorum(
 ) -> (BTreeMap<NodeId, TestEngine>, Ticket) {
     let member = cluster.members.remove(&id).unwrap();
     let others = std::mem::replace(&mut cluster.members, BTreeMap::from([(id, member)]));
-    (0..=limits::ELECTION_TICKS / 2).for_each(|_| cluster.tick());
+    for _ in 0..=limits::ELECTION_TICKS / 2 {
+        cluster.tick();
+    }
     let leadership = cluster.members[&id].engine.leadership();
     assert!(leadership.leader.is_some(), "Raft notices later that the quorum is lost");
     (others, cluster.request(id, vec![put("k", 1)])[0])
@@ -708,7 +716,9 @@ fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) 
         );
         let request = NodeRequest::from(Command::Trust(change));
         let ticket = cluster.request(leader, vec![request])[0];
-        (0..20).for_each(|_| pass(cluster));
+        for _ in 0..20 {
+            pass(cluster);
+        }
         assert!(matches!(cluster.response(leader, ticket), Some(Ok(NodeResponse::Applied { .. }))));
     }
 }
@@ -895,7 +905,9 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
             cluster.tick_without(late);
         }
         // Lets the flush cover what was written last.
-        (0..3).for_each(|_| cluster.tick_without(late));
+        for _ in 0..3 {
+            cluster.tick_without(late);
+        }
     };
     let kept = |cluster: &TestCluster| {
         let (member, log) = (&cluster.members[&leader], cluster.members[&leader].engine.core.log());
@@ -925,7 +937,9 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     cluster.members.get_mut(&leader).unwrap().engine.flushes.retention = log_retention;
     cluster.members.remove(&late);
     // After tens of seconds the follower does not count any more.
-    (0..300).for_each(|_| cluster.tick());
+    for _ in 0..300 {
+        cluster.tick();
+    }
     write(&mut cluster, 30, 1);
     assert!((5..9).contains(&kept(&cluster).1), "no follower needs more: {:?}", kept(&cluster));
 
@@ -951,7 +965,9 @@ fn the_log_is_long_only_while_a_member_is_behind() {
 
     assert!((60..70).contains(&kept_after_writes(&mut cluster)));
     cluster.members.remove(&absent);
-    (0..300).for_each(|_| cluster.tick());
+    for _ in 0..300 {
+        cluster.tick();
+    }
     assert!(kept_after_writes(&mut cluster) >= 79);
 }
 
@@ -959,7 +975,9 @@ fn the_log_is_long_only_while_a_member_is_behind() {
 #[test]
 fn ticks_that_can_be_delayed_cause_nothing() {
     let mut cluster = TestCluster::new(3);
-    (0..40).for_each(|_| cluster.tick());
+    for _ in 0..40 {
+        cluster.tick();
+    }
     let follower = cluster.follower();
 
     let (mut delayed, mut on_time) = (0, 0);

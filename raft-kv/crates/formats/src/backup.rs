@@ -21,13 +21,13 @@ pub use writer::{BackupWriter, BlockWriter};
 const MAGIC: &[u8; 8] = b"RKVBACKU";
 const VERSION: u32 = 1;
 /// The maximum content of a part, in bytes. Only the last content part can be shorter.
-const PART: usize = 256 * 1024;
+const MAX_PART_BYTES: usize = 256 * 1024;
 /// Size of a part's header in bytes.
-const FRAME: usize = 16;
+const PART_HEADER_BYTES: usize = 16;
 /// Bytes that encryption adds to a part.
-const TAG: usize = 16;
+const TAG_BYTES: usize = 16;
 /// Maximum length of the file header.
-const MAX_HEAD: usize = 64 * 1024;
+const MAX_FILE_HEADER_BYTES: usize = 64 * 1024;
 
 // The kinds of parts.
 const CONTENT: u8 = 1;
@@ -55,10 +55,10 @@ struct FileTrailer {
 wire_struct!(FileTrailer { content, parts, digest });
 
 /// Encodes the start of a file: magic number, version, length, header and checksum.
-fn head_bytes(head: &FileHeader) -> Vec<u8> {
-    let head = head.to_bytes();
-    let len = u32::try_from(head.len()).expect("headers are short");
-    let mut bytes = [MAGIC, &VERSION.to_le_bytes()[..], &len.to_le_bytes(), &head].concat();
+fn encode_file_header(header: &FileHeader) -> Vec<u8> {
+    let header = header.to_bytes();
+    let len = u32::try_from(header.len()).expect("headers are short");
+    let mut bytes = [MAGIC, &VERSION.to_le_bytes()[..], &len.to_le_bytes(), &header].concat();
 
     let sum = crc32c::crc32c(&bytes);
     bytes.extend(sum.to_le_bytes());
@@ -66,26 +66,36 @@ fn head_bytes(head: &FileHeader) -> Vec<u8> {
 }
 
 /// Encodes the header of a part, without its checksum.
-fn frame_of(stored: usize, plain: usize, kind: u8, form: u8) -> [u8; FRAME - 4] {
-    let mut frame = [0; FRAME - 4];
+fn encode_part_header(
+    stored_len: usize,
+    plain_len: usize,
+    kind: u8,
+    encoding: u8,
+) -> [u8; PART_HEADER_BYTES - 4] {
+    let mut part_header = [0; PART_HEADER_BYTES - 4];
 
-    frame[..4].copy_from_slice(&u32::try_from(stored).expect("parts are bounded").to_le_bytes());
-    frame[4..8].copy_from_slice(&u32::try_from(plain).expect("parts are bounded").to_le_bytes());
-    frame[8] = kind;
-    frame[9] = form;
+    part_header[..4]
+        .copy_from_slice(&u32::try_from(stored_len).expect("parts are bounded").to_le_bytes());
+    part_header[4..8]
+        .copy_from_slice(&u32::try_from(plain_len).expect("parts are bounded").to_le_bytes());
+    part_header[8] = kind;
+    part_header[9] = encoding;
 
-    frame
+    part_header
 }
 
 /// Returns the CRC32C of a part. It covers the part's number, so reordered parts are detected.
-fn checksum(number: u64, frame: &[u8], body: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), frame), body)
+fn checksum(number: u64, part_header: &[u8], body: &[u8]) -> u32 {
+    crc32c::crc32c_append(
+        crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), part_header),
+        body,
+    )
 }
 
 /// Returns the associated data for a part's authenticated encryption: the digest of the file
 /// header, the part's number, and the part's header without the stored length.
-fn about(head: &[u8], number: u64, frame: &[u8]) -> Vec<u8> {
-    [head, &number.to_le_bytes(), &frame[4..]].concat()
+fn associated_data(header_digest: &[u8], number: u64, part_header: &[u8]) -> Vec<u8> {
+    [header_digest, &number.to_le_bytes(), &part_header[4..]].concat()
 }
 
 fn digest_of(bytes: &[u8]) -> Vec<u8> {

@@ -34,7 +34,7 @@ const SESSION_LABEL: &[u8] = b"EXPORTER-raft-kv-token-proof";
 pub struct ConnectionInfo {
     /// The verified peer; `None` for a joining node.
     pub peer: Option<VerifiedPeer>,
-    /// What the connection is used for.
+    /// The purpose of the connection.
     pub purpose: ConnectionPurpose,
     /// Whether this node opened the connection.
     pub outgoing: bool,
@@ -82,7 +82,8 @@ impl RegisteredConnection {
         self.info.peer.as_ref().map(VerifiedPeer::identity)
     }
 
-    /// What the peer may do; `None` until it is admitted, and for a joining node.
+    /// Returns the peer's level of access, or `None` if the peer has not been admitted yet or is a
+    /// joining node.
     pub(crate) fn access(&self) -> Option<Access> {
         *self.access.lock()
     }

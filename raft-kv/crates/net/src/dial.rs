@@ -117,7 +117,7 @@ struct DialAttempt<'a> {
     credentials: Option<&'a Credentials>,
     verifier: Arc<DialVerifier>,
     registry: &'a Arc<Mutex<ConnectionRegistry>>,
-    /// What a member knows about the other nodes; `None` for a client.
+    /// The member's current trust in other nodes; `None` for a client.
     live: Option<&'a LiveTrust>,
 }
 
@@ -138,8 +138,11 @@ impl DialAttempt<'_> {
     }
 
     fn is_trusted_manager(&self, connection: &quinn::Connection) -> bool {
-        let peer = VerifiedPeer::outgoing(connection).ok().filter(|_| self.verifier.verifies());
-        peer.is_some_and(|peer| {
+        if !self.verifier.verifies() {
+            return false;
+        }
+
+        VerifiedPeer::outgoing(connection).is_ok_and(|peer| {
             // A manager that is merely unknown is trusted here, because a member that was offline
             // has missed joins and renewals.
             let is_revoked = |live: &LiveTrust| {

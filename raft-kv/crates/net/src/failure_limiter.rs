@@ -68,7 +68,9 @@ mod tests {
     const IN_ALL: FailureLimit = FailureLimit { max: 200, decay: Duration::from_millis(100) };
 
     fn fail(limiter: &FailureLimiter<u32>, client: u32, times: u32, now: Instant) {
-        (0..times).for_each(|_| limiter.failed(client, now));
+        for _ in 0..times {
+            limiter.failed(client, now);
+        }
     }
 
     #[track_caller]
@@ -94,7 +96,9 @@ mod tests {
     #[test]
     fn many_failing_clients_share_a_limit() {
         let (limiter, now) = (FailureLimiter::new(PER_CLIENT, IN_ALL), Instant::now());
-        (0..200).for_each(|client| fail(&limiter, client, 1, now));
+        for client in 0..200 {
+            fail(&limiter, client, 1, now);
+        }
         check(&limiter, 0, now, Some(1));
         check(&limiter, 200, now, None);
         check(&limiter, 0, now + Duration::from_millis(100), None);
@@ -104,7 +108,9 @@ mod tests {
     fn memory_is_bounded() {
         let (limiter, now) = (FailureLimiter::new(PER_CLIENT, IN_ALL), Instant::now());
         fail(&limiter, 0, 10, now);
-        (1..3 * MAX_FAILING_CLIENTS as u32).for_each(|client| fail(&limiter, client, 1, now));
+        for client in 1..3 * MAX_FAILING_CLIENTS as u32 {
+            fail(&limiter, client, 1, now);
+        }
         assert_eq!(limiter.clients.key_count(), MAX_FAILING_CLIENTS);
         assert!(limiter.wait(&0, now).is_some());
         // Clients whose failures are forgotten are dropped at once.

@@ -459,7 +459,9 @@ mod tests {
     fn callers_without_turns_are_forgotten() {
         let queue = FairQueue::new(10, 5);
         let kept = queue.try_turn(0, 1);
-        (1..100_000u32).for_each(|caller| drop(queue.try_turn(caller, 1)));
+        for caller in 1..100_000u32 {
+            let _ = queue.try_turn(caller, 1);
+        }
         assert!(queue.callers.lock().len() < 100);
         assert!(kept.is_some() && queue.try_turn(0, 5).is_none());
     }

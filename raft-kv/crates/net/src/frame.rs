@@ -68,7 +68,9 @@ impl FrameReader {
             Ok(Some(count)) => {
                 let chunks = &chunks[..count];
                 self.buffer.reserve(chunks.iter().map(Bytes::len).sum());
-                chunks.iter().for_each(|chunk| self.buffer.extend_from_slice(chunk));
+                for chunk in chunks.iter() {
+                    self.buffer.extend_from_slice(chunk);
+                }
                 Ok(true)
             }
             Ok(None) if self.buffer.is_empty() => Ok(false),

@@ -89,7 +89,9 @@ mod tests {
         );
         known.insert(v4(2));
         assert!(known.contains(v4(2), own) && !known.contains(v4(3), own));
-        (0..3 * MAX_KNOWN_SOURCES as u32).for_each(|from| known.insert(v4(from)));
+        for from in 0..3 * MAX_KNOWN_SOURCES as u32 {
+            known.insert(v4(from));
+        }
         assert!(known.0.lock().len() <= MAX_KNOWN_SOURCES);
     }
 

@@ -350,12 +350,12 @@ mod tests {
 
     #[test]
     fn only_allowed_certificates_of_the_ca_are_accepted() {
-        let own = peer(|it| it.allowed_hosts.push("peer".into()));
+        let own = peer(|policy| policy.allowed_hosts.push("peer".into()));
         assert!(accepts(&own, &own) && !accepts(&own, &PeerProver(None)));
         assert!(!accepts(&own, &peer(|_| ())));
         for strict in [
-            peer(|it| it.allowed_names.push("other".into())),
-            peer(|it| it.allowed_hosts.push("other".into())),
+            peer(|policy| policy.allowed_names.push("other".into())),
+            peer(|policy| policy.allowed_hosts.push("other".into())),
         ] {
             assert!(!accepts(&strict, &strict));
         }
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn a_certificate_that_names_hosts_is_accepted_only_from_them() {
         let accepts = |hosts: &[&str], allows_any_source| {
-            let own = peer_at(hosts, |it| it.allows_any_source = allows_any_source);
+            let own = peer_at(hosts, |policy| policy.allows_any_source = allows_any_source);
             own.verify_source([127, 0, 0, 1].into(), &own.prove(TokenClaim::Node, &SESSION)).is_ok()
         };
         for hosts in [&[][..], &["127.0.0.1"], &["192.0.2.1", "localhost"]] {

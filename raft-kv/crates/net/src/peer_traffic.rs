@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use raft_kv_types::NodeId;
 use raft_kv_types::histogram::Histogram;
 
-/// The traffic with one of the other members since it was added.
+/// The traffic with one of the other members.
 #[derive(Clone, Debug)]
 pub struct PeerTraffic {
     /// The other member.
     pub member: NodeId,
     /// Whether there is a connection to it.
     pub connected: bool,
-    /// Bytes sent, including snapshots.
+    /// Bytes sent since that member was added, including snapshots.
     pub sent_bytes: u64,
-    /// Bytes received since the start, including snapshots.
+    /// Bytes received since this process started, including snapshots.
     pub received_bytes: u64,
     /// How often frames to this member were dropped, because there was no connection or the queue
     /// was full.

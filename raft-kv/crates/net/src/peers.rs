@@ -57,7 +57,7 @@ pub enum PeerEvent {
         from: NodeId,
         /// The frame, at most [`MAX_FRAME_BYTES`] long.
         frame: Bytes,
-        /// What the peer was allowed to do when the frame arrived.
+        /// The peer's level of access when the frame arrived.
         access: Access,
     },
     /// The connection to this peer is open, and frames are sent from now on.
@@ -115,7 +115,9 @@ struct PeerNetInner {
 impl Drop for PeerNetInner {
     fn drop(&mut self) {
         self.reporter.abort();
-        self.links.lock().values().for_each(|link| link.task.abort());
+        for link in self.links.lock().values() {
+            link.task.abort();
+        }
     }
 }
 

@@ -78,7 +78,8 @@ impl TlsCredentials {
 
         // Every certificate contains the name that the cluster's own nodes request.
         let is_for_hosts = name.map_or(!hides_addresses, |name| name != TLS_NAME);
-        let mut hosts = self.host_keys.iter().filter(|_| is_for_hosts);
+        let host_keys = if is_for_hosts { &self.host_keys[..] } else { &[] };
+        let mut hosts = host_keys.iter();
 
         let is_hidden = |key: &&Arc<CertifiedKey>| {
             hides_addresses && key.cert.first().is_some_and(|leaf| has_ip_address(leaf))

@@ -255,8 +255,9 @@ mod tests {
         let (_, alerts) = ring();
         alerts.raise(AlertKind::NoCapacity, "unrelated", "").await.unwrap();
         for step in steps {
-            let wanted =
-                step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
+            let wanted = step
+                .iter()
+                .map(|subject| ((AlertKind::NodeDown, (*subject).to_owned()), String::new()));
             alerts
                 .settle(|alert| alert.kind == AlertKind::NodeDown, &wanted.collect())
                 .await
@@ -274,7 +275,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn active_alerts_are_raised_once_and_missing_ones_resolved() {
         let once = |subjects: &[&str]| -> Vec<(String, u64)> {
-            subjects.iter().map(|it| ((*it).to_owned(), 1)).collect()
+            subjects.iter().map(|subject| ((*subject).to_owned(), 1)).collect()
         };
         assert_eq!(settled(&[&["a", "b"], &["a", "b"], &["b", "c"]]).await, once(&["b", "c"]));
         assert_eq!(settled(&[&["a"], &[], &["a"]]).await, once(&["a"]));

@@ -36,7 +36,8 @@ struct ServiceTasks {
 
 /// The worker whose load includes this task, if any.
 fn loaded_by(task: &Task) -> Option<NodeId> {
-    task.node.filter(|_| !task.status.state.is_final() && task.desired <= TaskState::Running)
+    let is_active = !task.status.state.is_final() && task.desired <= TaskState::Running;
+    if is_active { task.node } else { None }
 }
 
 impl CachedTasks {

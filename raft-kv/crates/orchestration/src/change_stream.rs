@@ -76,7 +76,7 @@ impl FollowTarget {
             (Self::Workers, 2, "w") => u64::from_str_radix(&parts[1], 16).is_ok(),
             _ => false,
         };
-        parts.pop().filter(|_| is_followed)
+        if is_followed { parts.pop() } else { None }
     }
 }
 

@@ -78,7 +78,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         }
 
         let changes_reserved_keys = txn.changes_reserved_keys();
-        let fence = self.fence.as_ref().filter(|_| !mutation!(IgnoreFence));
+        let fence = if mutation!(IgnoreFence) { None } else { self.fence.as_ref() };
         let request = txn.request(fence.map(Fence::compare))?;
         let (header, response) = match on_unknown {
             OnUnknown::Fail if !self.always_resolves => self.store.txn(request).await?,

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use crate::limits::MAX_PIPELINED_TXNS;
 use crate::store::Clock;
 
-/// What to do if the outcome of a commit is unknown.
+/// How to proceed if the outcome of a commit is unknown.
 #[derive(Clone, Copy)]
 pub enum OnUnknown {
     /// Return the error. The store then does not have to keep the response.

@@ -18,7 +18,11 @@ pub(crate) struct FailureHistory(BTreeMap<(String, u64, NodeId), SystemTime>);
 impl FailureHistory {
     /// Remembers a task if it has failed.
     pub fn record(&mut self, task: &Task) {
-        let Some(worker) = task.node.filter(|_| task.has_failed()) else { return };
+        if !task.has_failed() {
+            return;
+        }
+        let Some(worker) = task.node else { return };
+
         if self.0.len() >= MAX_REMEMBERED_FAILURES {
             // Most entries are long outdated by now. Forgetting a recent entry only costs one more
             // retry.

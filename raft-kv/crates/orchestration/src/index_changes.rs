@@ -159,13 +159,17 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let mut indexes = stored.clone();
 
             edit(&mut indexes.defined)?;
-            added.extend(indexes.defined.iter().filter(|it| !stored.defined.contains(it)).cloned());
+            added.extend(
+                indexes.defined.iter().filter(|index| !stored.defined.contains(index)).cloned(),
+            );
 
             if let Some(why) = &rejection {
                 if stored.are_ready() && indexes != stored {
                     return Err(why.clone().into());
                 }
-                indexes.defined.retain(|it| stored.built.contains(it) || !added.contains(it));
+                indexes
+                    .defined
+                    .retain(|index| stored.built.contains(index) || !added.contains(index));
             }
 
             indexes.follow_definitions();

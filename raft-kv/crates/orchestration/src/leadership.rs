@@ -18,7 +18,7 @@ use crate::store::{Clock, KeyValueStore};
 
 /// Delay between attempts to acquire the fence, and before the loops are restarted in the same
 /// term.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Arguments for the control loops of a leading member.
 #[derive(Clone, Debug)]
@@ -103,7 +103,7 @@ where
                 logged = Some(error);
             }
         }
-        clock.sleep(PAUSE).await;
+        clock.sleep(RETRY_DELAY).await;
     }
 }
 
@@ -228,7 +228,7 @@ mod tests {
 
         while runs.load(Ordering::SeqCst) < 4 {
             assert!(!task.is_finished());
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
 
         drop(sender);
@@ -242,7 +242,7 @@ mod tests {
         let (sender, receiver) = watch::channel(says(3, true));
         let (running, task) = start(receiver, world);
         while running.count() == 0 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         drop(sender);
         task.await.unwrap();

@@ -103,7 +103,7 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
 
         let more = found.more || found.kvs.len() > wanted;
         kvs.extend(found.kvs.into_iter().take(wanted));
-        let Some(last) = kvs.last().filter(|_| more) else {
+        let (true, Some(last)) = (more, kvs.last()) else {
             return Ok(Keys { kvs, revision, next: None });
         };
 
@@ -210,7 +210,7 @@ impl Scan {
         if self.revision == 0 {
             self.revision = header.revision;
         }
-        let last = found.kvs.last().filter(|_| found.more);
+        let last = if found.more { found.kvs.last() } else { None };
         self.rest = last.map(|last| KeyRange { key: behind(&last.key), ..range });
         Ok(Some(found.kvs))
     }

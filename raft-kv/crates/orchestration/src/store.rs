@@ -16,7 +16,7 @@ use raft_kv_types::{
 /// The methods behave like the client's methods, and return the same errors. Clones are cheap and
 /// use the same store.
 pub trait KeyValueStore: Clone + Send + Sync + 'static {
-    /// What [`watch`](Self::watch) returns.
+    /// The stream that [`watch`](Self::watch) returns.
     type Watch: WatchStream;
 
     /// Reads keys. Reads are linearizable unless the request is serializable.

@@ -312,7 +312,7 @@ pub struct Task {
     /// Objects that the node needs to run the task, for example secrets and configs. They are sent
     /// together with the task.
     pub refs: Vec<ObjectKey>,
-    /// What to run, in the orchestrator's own format.
+    /// The specification of the task, in the orchestrator's own format.
     pub spec: Bytes,
     /// The state that the managers want.
     pub desired: TaskState,
@@ -481,7 +481,7 @@ pub enum Departure {
 }
 wire_enum!(Departure { 0 => Closed, 1 => Removed });
 
-/// What a worker reports about itself.
+/// A worker's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct WorkerDescription {

@@ -329,7 +329,9 @@ mod tests {
             let dir = temp_dir.path();
             before(dir, &old);
             let steps = replacement_steps(dir, &new).unwrap();
-            steps.iter().take(done).for_each(|step| step.apply(dir).unwrap());
+            for step in steps.iter().take(done) {
+                step.apply(dir).unwrap();
+            }
 
             let read = read_credentials_in(dir)
                 .map_err(|rejection| format!("after {done}: {rejection}"))?;
@@ -417,7 +419,9 @@ mod tests {
         plain(dir, &credentials());
         let newest = credentials();
 
-        (0..5).for_each(|_| replace_credentials(dir, &credentials()).unwrap());
+        for _ in 0..5 {
+            replace_credentials(dir, &credentials()).unwrap();
+        }
         replace_credentials(dir, &newest).unwrap();
 
         assert_eq!(read_credentials_in(dir).unwrap(), newest);

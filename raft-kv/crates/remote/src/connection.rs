@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::outgoing::{decode_response, unexpected};
 
 /// Pause before the endpoints are tried again.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The pause after a member has reported that it stopped, because a restart takes longer.
 const LONG_PAUSE: Duration = Duration::from_millis(250);
 /// How long the switch to a new certificate waits for requests on the old connection.
@@ -87,7 +87,7 @@ pub struct OpenStream {
     pub connection: Arc<MemberConnection>,
 }
 
-/// What to do after an attempt to send a request to a member.
+/// The next step after an attempt to send a request to a member.
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum AfterAttempt {
     /// Return this result to the caller.
@@ -437,7 +437,7 @@ impl RemoteConnection {
 
     /// Waits before the next attempt, or returns `error` if the deadline would pass.
     async fn pause(&self, deadline: Instant, error: Error) -> Result<(), Error> {
-        let pause = if matches!(error, Error::Stopped(_)) { LONG_PAUSE } else { PAUSE };
+        let pause = if matches!(error, Error::Stopped(_)) { LONG_PAUSE } else { RETRY_DELAY };
         if Instant::now() + pause >= deadline {
             return Err(error);
         }

@@ -6,7 +6,7 @@ use raft_kv_pki::{JoinSecret, TokenClaim};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 
-/// What a server does.
+/// The behavior of a fake server.
 pub enum Server {
     /// It proves to every client that it knows this secret, without checking the client's proof.
     Member(JoinSecret),

@@ -40,7 +40,7 @@ pub enum FoundServer {
     },
 }
 
-/// What a new member announces; see [`WaitingMember`].
+/// The announcement of a new member; see [`WaitingMember`].
 pub struct Announcement<'a> {
     /// The addresses of all members.
     pub endpoints: &'a [String],

@@ -38,7 +38,7 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Clients renew at random times within this period after the root has changed.
-const SPREAD: Duration = Duration::from_millis(200);
+const RENEWAL_JITTER: Duration = Duration::from_millis(200);
 
 /// Renews the certificate in `dir` once, through a member at one of `endpoints`.
 ///
@@ -240,7 +240,7 @@ impl ClientRenewer {
 
         if !has_migrated {
             // All clients learn of a new root at the same moment.
-            tokio::time::sleep(random_part_of(SPREAD)).await;
+            tokio::time::sleep(random_part_of(RENEWAL_JITTER)).await;
         }
 
         // A process that shares the files may have renewed them already.

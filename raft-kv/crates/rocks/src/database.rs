@@ -134,8 +134,8 @@ impl Default for StateOptions {
     }
 }
 
-/// What all databases of one store share. An old database and its replacement use the same cache,
-/// so replacing the state does not double the memory use.
+/// The setup that all databases of one store share. An old database and its replacement use the
+/// same cache, so replacing the state does not double the memory use.
 pub(crate) struct DatabaseSetup {
     pub(crate) options: StateOptions,
     pub(crate) cache: Cache,

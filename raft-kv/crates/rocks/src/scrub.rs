@@ -17,9 +17,9 @@ const MAX_SLEEP: Duration = Duration::from_millis(50);
 /// The pause between two checks of a file that appears to be damaged.
 const RECHECK_PAUSE: Duration = Duration::from_millis(200);
 /// The number of checks that must agree.
-const CHECKS: usize = 3;
+const AGREEING_CHECKS: usize = 3;
 
-/// What to read, and how fast.
+/// The files that a round reads, and the rate at which it reads them.
 #[derive(Clone, Debug)]
 pub struct ScrubRound {
     /// The directory of the current database.
@@ -68,7 +68,7 @@ impl ScrubRound {
         mut check: impl FnMut(&mut dyn FnMut(u64) -> bool) -> Result<Vec<Problem>, CheckAborted>,
     ) -> Option<Vec<Problem>> {
         let mut agreed: Option<Vec<Problem>> = None;
-        for attempt in 0..CHECKS {
+        for attempt in 0..AGREEING_CHECKS {
             let mut pace = |bytes| self.pace(shared, bytes);
             let result = match check(&mut pace) {
                 Ok(found) => found,
@@ -88,7 +88,7 @@ impl ScrubRound {
             }
 
             agreed = Some(confirmed);
-            if attempt + 1 < CHECKS && !sleep(shared, RECHECK_PAUSE) {
+            if attempt + 1 < AGREEING_CHECKS && !sleep(shared, RECHECK_PAUSE) {
                 return None;
             }
         }

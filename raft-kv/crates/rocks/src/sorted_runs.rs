@@ -322,11 +322,15 @@ mod tests {
     fn a_merge_is_discarded_if_a_flush_has_taken_its_inputs() {
         let run = |key: &'static str| Run::pack(vec![(key.into(), None)]);
         let mut runs = SortedRuns::default();
-        (0..MERGE_WIDTH).for_each(|_| runs.push(run("flushed")));
+        for _ in 0..MERGE_WIDTH {
+            runs.push(run("flushed"));
+        }
         let inputs = runs.due_for_merge().unwrap();
 
         let mut after_flush = SortedRuns::default();
-        (0..MERGE_WIDTH).for_each(|_| after_flush.push(run("later")));
+        for _ in 0..MERGE_WIDTH {
+            after_flush.push(run("later"));
+        }
         after_flush.replace(&inputs, Run::merge(&inputs));
         assert_eq!(Vec::from_iter(after_flush.range(b"", None)), [(&b"later"[..], None)]);
     }

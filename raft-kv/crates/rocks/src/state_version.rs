@@ -97,7 +97,7 @@ impl RecentWrites {
 /// The state after a batch.
 #[derive(Clone)]
 pub(crate) struct StateVersion {
-    /// What RocksDB has.
+    /// The part of the state that is stored in RocksDB.
     pub(crate) stored: Arc<SharedSnapshot>,
     /// The cache of large values, which all versions of a database share.
     pub(crate) values: Arc<ValueCache>,

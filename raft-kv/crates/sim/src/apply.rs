@@ -265,7 +265,7 @@ impl Cluster {
         self.counts.damaged_snapshots += u64::from(receiver.is_some() && is_damaged);
         // The sender is notified of the arrival before the snapshot is verified.
         let has_arrived = receiver.is_some();
-        let receiver = receiver.filter(|_| !is_damaged);
+        let receiver = if is_damaged { None } else { receiver };
         self.counts.snapshots_lost += u64::from(receiver.is_none());
         if let Some(host) = receiver {
             let meta = message.snapshot_meta().expect("a snapshot message has metadata");

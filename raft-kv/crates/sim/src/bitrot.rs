@@ -19,7 +19,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 /// Number of records in a damaged block.
-const BLOCK: usize = 6;
+const RECORDS_PER_BLOCK: usize = 6;
 
 /// The values that were written to the damaged blocks, by table and key.
 type DamagedBlocks = BTreeMap<(usize, Bytes), Bytes>;
@@ -54,7 +54,7 @@ impl Bitrot {
         let table = nonempty[random.random_range(0..nonempty.len())];
         let pairs: Vec<(Bytes, Bytes)> =
             store.view(|view| view.scan(table, b"", None).filter_map(Result::ok).collect());
-        let max_records = if file { pairs.len() } else { BLOCK };
+        let max_records = if file { pairs.len() } else { RECORDS_PER_BLOCK };
         let from = random.random_range(0..pairs.len());
         let hit = &pairs[from..pairs.len().min(from + max_records)];
 

@@ -119,7 +119,7 @@ impl Upgrader {
             let are_all_up =
                 (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.is_complete();
             let old = (0..hosts).find(|host| !cluster.hosts()[*host].next);
-            if let Some(host) = old.filter(|_| are_all_up) {
+            if are_all_up && let Some(host) = old {
                 self.replace(cluster, nemesis, host, true);
             }
             return;
@@ -206,7 +206,9 @@ mod tests {
     fn stopped_member_delays_the_version() {
         let mut cluster = Cluster::new(6, ClusterOptions::default());
         run(&mut cluster, 20);
-        (0..3).for_each(|host| cluster.install_build(host, true));
+        for host in 0..3 {
+            cluster.install_build(host, true);
+        }
         cluster.kill_process(0);
         cluster.kill_process(1);
         cluster.kill_process(2);

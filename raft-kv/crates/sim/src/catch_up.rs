@@ -30,7 +30,9 @@ const SLACK: Duration = Duration::from_secs(3);
 /// The time after which the scenario gives up on anything that it waits for.
 const GIVE_UP: Duration = Duration::from_secs(120);
 /// The interval at which the client reads, and at which conditions are checked.
-const STEP: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay until a sender is told that its peer is unreachable.
+const REPORT_DELAY: Duration = Duration::from_millis(10);
 
 /// Runs the scenario with the sizes, the link and the readers that `seed` selects.
 pub(crate) fn check(seed: u64) -> CheckResult {
@@ -53,7 +55,9 @@ pub(crate) fn check(seed: u64) -> CheckResult {
     // The real transport reports the broken connection, so the leader stops sending entries.
     cluster.kill_process(behind);
     let report = EngineInput::Unreachable(cluster.hosts()[behind].id());
-    cluster.scheduler.after(STEP, ScheduledEvent::Input(cluster.hosts()[leader].id(), report));
+    cluster
+        .scheduler
+        .after(REPORT_DELAY, ScheduledEvent::Input(cluster.hosts()[leader].id(), report));
     write(&mut cluster, leader, values, value_bytes, false)?;
     // Nothing that was sent to the stopped member may still be on its way.
     cluster.run_for(SLACK, &mut Vec::new());
@@ -104,7 +108,7 @@ fn write(
     })
 }
 
-/// Runs the cluster until `is_done` returns true. It is called after each [`STEP`], with the events
+/// Runs the cluster until `is_done` returns true. It is called after each [`POLL_INTERVAL`], with the events
 /// of that step.
 fn wait_for(
     cluster: &mut Cluster,
@@ -114,7 +118,7 @@ fn wait_for(
     let deadline = cluster.now() + GIVE_UP;
     while cluster.now() < deadline {
         let mut happened = Vec::new();
-        cluster.run_for(STEP, &mut happened);
+        cluster.run_for(POLL_INTERVAL, &mut happened);
         if is_done(cluster, &happened) {
             return Ok(());
         }

@@ -40,7 +40,9 @@ impl SimCertificate {
     pub fn of(authority: &CertificateAuthority, node: NodeId, serial: u64) -> Self {
         let mut cross = [RootDigest::default(); MAX_MISSED_ROTATIONS];
         let earlier = authority.cross.as_deref().unwrap_or_default().as_chunks::<32>().0;
-        cross.iter_mut().zip(earlier).for_each(|(root, digest)| *root = RootDigest(*digest));
+        for (root, digest) in cross.iter_mut().zip(earlier) {
+            *root = RootDigest(*digest);
+        }
         Self { node, root: authority.digest, signer: authority.signer, serial, cross }
     }
 

@@ -325,7 +325,9 @@ impl Cluster {
         cluster.scheduler.advance_to(now);
 
         // All hosts run the next build, because the state may already have its cluster version.
-        cluster.hosts.iter_mut().for_each(|host| host.installed = true);
+        for host in &mut cluster.hosts {
+            host.installed = true;
+        }
         cluster.hosts[0].create_successor(&first, cluster.options.log);
         cluster.host_by_id.insert(first.record.id, 0);
         cluster.start_first_host();

@@ -18,10 +18,10 @@ use crate::run::SeedRun;
 use crate::scheduler::Counts;
 
 /// How long a fault's effects, such as a stopped process or a missing leader, may outlast it.
-const AFTERMATH: Duration = Duration::from_millis(1500);
+const FAULT_AFTERMATH: Duration = Duration::from_millis(1500);
 /// A request that takes longer than this counts as delayed. Without faults, no request takes this
 /// long.
-const DELAYED: Duration = Duration::from_millis(300);
+const DELAY_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// The counters that show that features have interacted, in runs with [all of them
 /// together](crate::RunOptions::together).
@@ -75,7 +75,9 @@ fn effective_faults(
     let hit = |operation: &&Operation| match operation.outcome {
         OperationOutcome::Unknown | OperationOutcome::NotDone => true,
         OperationOutcome::Rejected(Rejection::AlarmActive { .. }) => true,
-        _ => operation.returned.is_some_and(|returned| returned - operation.invoked > DELAYED),
+        _ => operation
+            .returned
+            .is_some_and(|returned| returned - operation.invoked > DELAY_THRESHOLD),
     };
     let hit: Vec<(Duration, Duration)> = history
         .iter()
@@ -85,8 +87,9 @@ fn effective_faults(
 
     let mut effective = BTreeMap::new();
     for (fault, from, to) in spans {
-        let overlaps =
-            |(began, ended): &(Duration, Duration)| *began <= *to + AFTERMATH && ended >= from;
+        let overlaps = |(began, ended): &(Duration, Duration)| {
+            *began <= *to + FAULT_AFTERMATH && ended >= from
+        };
         if hit.iter().any(overlaps) {
             *effective.entry(*fault).or_default() += 1;
         }

@@ -29,7 +29,7 @@ const SLOWEST: f64 = 0.7;
 const FASTEST: f64 = 1.5;
 
 /// The time until a host's new member is removed in turn.
-const CHURN: Duration = Duration::from_secs(2);
+const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long no other fault occurs after an old image was restored.
 pub(crate) const QUIET: Duration = Duration::from_secs(4);
@@ -236,9 +236,10 @@ impl Nemesis {
                 let max_pause =
                     if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
                 let pause = span(&mut self.random, Duration::from_millis(20), max_pause);
-                let stopped_until = self.stopped_until.remove(&host).filter(|_| !self.over);
-                let stopped_until = stopped_until
-                    .map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
+                let stopped_until = match self.stopped_until.remove(&host) {
+                    Some(until) if !self.over => until.saturating_sub(cluster.now()),
+                    _ => Duration::ZERO,
+                };
                 Some(pause.max(stopped_until))
             }
         }
@@ -270,8 +271,10 @@ impl Nemesis {
             RunTimer::OldLog(host) => {
                 let image = self.log_images.remove(&host);
                 let same = |(id, _): &(NodeId, DiskImage)| *id == cluster.hosts()[host].id();
-                let image = image.filter(same).filter(|_| !Self::is_weakened(cluster, None));
-                if let Some((_, image)) = image.filter(|_| cluster.mark(host)) {
+                if let Some((_, image)) = image.filter(same)
+                    && !Self::is_weakened(cluster, None)
+                    && cluster.mark(host)
+                {
                     cluster.mark_disk_damaged(host);
                     cluster.restore_log(host, &image);
                 }
@@ -301,11 +304,13 @@ impl Nemesis {
                 next.extend((left > 0).then(|| (pause, RunTimer::Strobe(host, left - 1))));
             }
             RunTimer::Churn(..) if Self::is_weakened(cluster, None) => {
-                next.push((CHURN / 4, timer))
+                next.push((REPLACEMENT_INTERVAL / 4, timer))
             }
             RunTimer::Churn(host, left) => {
                 Self::remove_member(cluster, host);
-                next.extend((left > 0).then(|| (CHURN, RunTimer::Churn(host, left - 1))));
+                next.extend(
+                    (left > 0).then(|| (REPLACEMENT_INTERVAL, RunTimer::Churn(host, left - 1))),
+                );
             }
             RunTimer::Next => {
                 next.extend(self.fault(cluster));
@@ -486,7 +491,7 @@ impl Nemesis {
                 }
                 next =
                     Some((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
-                duration = CHURN;
+                duration = REPLACEMENT_INTERVAL;
             }
             other => unreachable!("{other:?} is injected elsewhere"),
         }

@@ -247,10 +247,10 @@ impl InvariantChecks {
             // It is correct to reject a removed member, even if it does not know of its removal
             // yet.
             let removed = cluster.hosts().iter().any(|other| other.removed.contains(&member.id()));
-            let Some(credentials) = member.credentials().filter(|_| member.is_member() && !removed)
-            else {
+            if removed || !member.is_member() {
                 continue;
-            };
+            }
+            let Some(credentials) = member.credentials() else { continue };
 
             let state = cluster.trust_settings(host);
             members.push(MemberTrust {
@@ -289,8 +289,9 @@ impl InvariantChecks {
         let now = cluster.wall(leader);
         match store.view(|view| read::rotation_action(view, now)).map_err(storage_failure)? {
             raft_kv_store::RotationAction::Wait { pending, blocked } => {
-                let is_recorded =
-                    |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
+                let is_recorded = |id| {
+                    store.view(|view| read::node(view, id)).is_ok_and(|record| record.is_some())
+                };
                 self.trust.waits(&pending, blocked, is_recorded)
             }
             _ => Ok(()),

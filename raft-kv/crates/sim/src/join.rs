@@ -18,7 +18,7 @@ use crate::scheduler::{pick, stream};
 /// Timeout of a request to the contacted member.
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// Pause before the next attempt.
-const PAUSE: Duration = Duration::from_millis(700);
+const RETRY_DELAY: Duration = Duration::from_millis(700);
 
 impl Cluster {
     /// Asks a running member to add a new member for the host. The host's old member is removed
@@ -34,7 +34,7 @@ impl Cluster {
             })
             .collect();
         let Some(contact) = pick(&mut self.streams.joins, &contacts) else {
-            return self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
+            return self.scheduler.after(RETRY_DELAY, ScheduledEvent::Join(host));
         };
 
         let name = self.hosts[host].name.clone();
@@ -56,7 +56,7 @@ impl Cluster {
                 let request = NodeRequest::from(Command::Trust(change));
                 (JoinStep::Issue(record, certificate), request)
             }
-            (None, None) => return self.scheduler.after(PAUSE, ScheduledEvent::Join(host)),
+            (None, None) => return self.scheduler.after(RETRY_DELAY, ScheduledEvent::Join(host)),
         };
         self.send_join_request(host, contact, step, request);
     }
@@ -72,7 +72,7 @@ impl Cluster {
             Some(ticket) => {
                 self.joining.insert(host, PendingJoin { ticket, contact, step });
             }
-            None => self.scheduler.after(PAUSE, ScheduledEvent::Join(host)),
+            None => self.scheduler.after(RETRY_DELAY, ScheduledEvent::Join(host)),
         }
     }
 
@@ -116,7 +116,7 @@ impl Cluster {
                         TrustChange::NodeRemove { id: record.id, now },
                     );
                 }
-                self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
+                self.scheduler.after(RETRY_DELAY, ScheduledEvent::Join(host));
             }
         }
         true

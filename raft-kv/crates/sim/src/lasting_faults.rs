@@ -19,11 +19,11 @@ use crate::scheduler::{pick, stream};
 
 const CHECK: &str = "a lasting fault stops nobody else";
 /// How long the lease is renewed during the fault.
-const RENEWING: Duration = Duration::from_secs(10);
+const RENEWAL_DURATION: Duration = Duration::from_secs(10);
 /// After that, a write and its events may each take this long.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The fault outlasts all checks.
-const FAULT: Duration = Duration::from_secs(16);
+const FAULT_DURATION: Duration = Duration::from_secs(16);
 /// A lease ID that no client of the workload uses.
 const LEASE: LeaseId = 1;
 const TTL: i64 = 4;
@@ -67,8 +67,10 @@ impl SeedRun {
         // A member that finds old damage and stops would be a second fault too.
         let is_sound =
             hosts.iter().all(|host| !host.is_disk_damaged() && !host.has_damaged_state());
-        let leader = self.cluster.leader().filter(|_| is_sound && self.cluster.is_complete());
-        let Some(leader) = leader else { return Ok(()) };
+        if !is_sound || !self.cluster.is_complete() {
+            return Ok(());
+        }
+        let Some(leader) = self.cluster.leader() else { return Ok(()) };
 
         let victim =
             if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
@@ -89,7 +91,7 @@ impl SeedRun {
         let renew = NodeRequest::Lease { id: LEASE, renew: true };
         let is_renewed =
             |result: &Result<NodeResponse, Error>| matches!(result, Ok(NodeResponse::Lease(_)));
-        while self.cluster.now() < start + RENEWING {
+        while self.cluster.now() < start + RENEWAL_DURATION {
             if granted && !self.retry_until(&others, &renew, RECOVERY, is_renewed)? {
                 return failed("a lease could not be renewed");
             }
@@ -112,7 +114,7 @@ impl SeedRun {
             }
         }
 
-        self.run_until(start + FAULT, |_| false)?;
+        self.run_until(start + FAULT_DURATION, |_| false)?;
         self.nemesis.repair_links(&mut self.cluster);
         Ok(())
     }
@@ -124,11 +126,11 @@ impl SeedRun {
         let others: Vec<_> = cluster.ids().filter(|other| *other != id).collect();
 
         match fault {
-            LastingFault::HungDisk => cluster.hang_disk(victim, FAULT),
+            LastingFault::HungDisk => cluster.hang_disk(victim, FAULT_DURATION),
             LastingFault::SlowDisk => {
                 cluster.set_speed(victim, Speed { sync: slow, ..Speed::default() })
             }
-            LastingFault::HungApply => cluster.hang_apply(victim, FAULT),
+            LastingFault::HungApply => cluster.hang_apply(victim, FAULT_DURATION),
             LastingFault::SlowApply => {
                 cluster.set_speed(victim, Speed { apply: slow, ..Speed::default() })
             }
@@ -139,7 +141,9 @@ impl SeedRun {
                 others.into_iter().for_each(|to| cluster.network().cut(id, to))
             }
             LastingFault::AllApplyNothing => {
-                (0..cluster.hosts().len()).for_each(|host| cluster.hang_apply(host, FAULT));
+                for host in 0..cluster.hosts().len() {
+                    cluster.hang_apply(host, FAULT_DURATION);
+                }
             }
         }
     }
@@ -154,7 +158,9 @@ impl SeedRun {
         };
         let arrived = |run: &Self| keys.iter().all(|key| run.cluster.progress(*key) >= Some(head));
         let arrived = self.run_until(self.cluster.now() + TIMEOUT, arrived)?;
-        keys.into_iter().for_each(|key| self.cluster.unwatch(key));
+        for key in keys {
+            self.cluster.unwatch(key);
+        }
         Ok(arrived)
     }
 }

@@ -119,7 +119,9 @@ fn run_one_seed(seed: u64, arguments: &Arguments) -> bool {
     let report = run(seed, &arguments.options);
     let took = began.elapsed();
 
-    report.trace.iter().for_each(|line| println!("{line}"));
+    for line in &report.trace {
+        println!("{line}");
+    }
     print_one(&report);
     let ratio = report.simulated.as_secs_f64() / took.as_secs_f64();
     println!("  took {took:.2?}, {ratio:.0} times real time, trace {:016x}", report.trace_hash);
@@ -282,7 +284,7 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
         |what: &&&str| arguments.options.rotate && RARE_DURING_ROTATIONS.contains(*what);
     let too_few =
         |what: &&&str| total.counts.get(**what).is_none_or(|count| *count < total.seeds / 100);
-    let together = MEETINGS.iter().filter(|_| arguments.options.together);
+    let together = if arguments.options.together { &MEETINGS[..] } else { &[] };
     let missing =
         REQUIRED_EVENTS.iter().chain(together).filter(|what| !is_excused(what)).find(too_few);
 

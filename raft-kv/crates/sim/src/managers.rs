@@ -26,7 +26,7 @@ use crate::program::{MemberStore, ProgramClock, ProgramEnv, Programs};
 pub(crate) const LOCK_PREFIX: &str = "lock/";
 const LOCK_TTL: Duration = Duration::from_secs(2);
 /// Pause between two steps of a scheduler or a worker.
-const STEP: Duration = Duration::from_millis(400);
+const STEP_INTERVAL: Duration = Duration::from_millis(400);
 const SERVICE: &str = "web";
 const SLOTS: u64 = 3;
 
@@ -120,7 +120,7 @@ impl Manager {
 
     /// Waits for one step and `millis` more. Returns whether to continue.
     async fn wait(&self, millis: u64) -> bool {
-        self.orchestrator.clock().sleep(STEP + Duration::from_millis(millis)).await;
+        self.orchestrator.clock().sleep(STEP_INTERVAL + Duration::from_millis(millis)).await;
         !self.is_over.load(Ordering::Relaxed)
     }
 
@@ -151,7 +151,7 @@ impl Manager {
             tokio::select! {
                 biased;
                 update = session.next() => tasks.extend(update?.tasks),
-                () = self.orchestrator.clock().sleep(STEP / 4) => {}
+                () = self.orchestrator.clock().sleep(STEP_INTERVAL / 4) => {}
             }
 
             let Some(mut task) = tasks.pop().filter(|task| !task.reported.is_final()) else {

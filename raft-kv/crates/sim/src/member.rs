@@ -168,7 +168,7 @@ pub(crate) struct StoppedHost {
     pub(crate) credentials: Option<SimCredentials>,
 }
 
-/// What other members know that is newer than a restored disk.
+/// The progress that other members know of, and that is newer than a restored disk.
 #[derive(Clone, Debug)]
 pub(crate) struct KnownProgress {
     /// The newest incarnation of its process, and its last acknowledged entry.

@@ -175,10 +175,10 @@ impl Operator {
 
             let since = *self.excluded.entry(host).or_insert(now);
             let timeout = Duration::from_millis(self.random.random_range(2500..8000));
-            let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout)
-            else {
+            if !self.over && now - since <= timeout {
                 continue;
-            };
+            }
+            let Some(contact) = cluster.leader() else { continue };
 
             let excluded_host = cluster.hosts()[host].id();
             let id = cluster.hosts()[contact].id();

@@ -109,7 +109,9 @@ impl PointClients {
     /// the current time.
     pub(crate) fn draw(&mut self, newest: Revision, millis: i64) -> Option<OperationInput> {
         let change = |change| OperationInput::Command(Command::Point(change));
-        if let Some(page) = self.pages.pop().filter(|_| self.random.random_bool(0.8)) {
+        if let Some(page) = self.pages.pop()
+            && self.random.random_bool(0.8)
+        {
             return Some(OperationInput::Diff(page));
         }
         Some(match self.random.random_range(0..120) {

@@ -208,7 +208,7 @@ impl Cluster {
         self.hosts[host].detected_damage = self.hosts[host]
             .detected_damage
             .take()
-            .or(Some(failed.clone()).filter(|it| it.is_damage && !off));
+            .or(Some(failed.clone()).filter(|failure| failure.is_damage && !off));
         self.end(
             host,
             off,

@@ -50,9 +50,9 @@ const CHECK: &str = "restored and recovered clusters work";
 /// Longest time that the new cluster runs.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long faults are injected.
-const DISTURBED: Duration = Duration::from_secs(12);
+const FAULT_DURATION: Duration = Duration::from_secs(12);
 /// The number of a root that no run creates.
-const FRESH: u64 = 1 << 40;
+const UNUSED_ROOT: u64 = 1 << 40;
 
 /// A copy of a member's state.
 pub(crate) struct StateBackup {
@@ -160,7 +160,7 @@ impl RestoreRecovery {
         let original = store.snapshot();
         let members = read_store(store, read::members)?;
         let record = self.record("r0");
-        let fresh = self.random.random_bool(0.3).then(|| authority(FRESH, None));
+        let fresh = self.random.random_bool(0.3).then(|| authority(UNUSED_ROOT, None));
         let trusted = read_store(store, read::trusted)?;
         let certificate = SimCertificate::of(
             fresh.as_ref().unwrap_or(trusted.issuing_root()),
@@ -191,7 +191,10 @@ impl RestoreRecovery {
         self.counts.add("backups restored", 1);
         restores::check_successor(&original, store)?;
         let last_used = changes.head();
-        check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
+        check_rejected(
+            store,
+            rejected.into_iter().chain(members.iter().map(|member| member.record.id)),
+        )?;
 
         let credentials = credentials(store, certificate, ended.wall(0))?;
         let first = FirstMember {
@@ -272,7 +275,7 @@ impl RestoreRecovery {
         restores::check_successor(&original, &surviving.store)?;
         check_rejected(
             &surviving.store,
-            rejected.into_iter().chain(members.iter().map(|it| it.record.id)),
+            rejected.into_iter().chain(members.iter().map(|member| member.record.id)),
         )?;
 
         // The new epoch rejects members that the survivor never knew, but cannot notify them.
@@ -492,7 +495,7 @@ impl Successor {
             self.cluster.watch(0, request).map(|key| key.expect("the watch request is valid"));
 
         let mut number = 0;
-        while self.cluster.now() < begun + DISTURBED {
+        while self.cluster.now() < begun + FAULT_DURATION {
             let host = random.random_range(0..self.cluster.hosts().len());
             number += 1;
             self.put(host, number, random);

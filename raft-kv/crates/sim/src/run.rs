@@ -74,7 +74,7 @@ impl Default for RunOptions {
 pub struct RunFailure {
     /// The check that failed.
     pub check: String,
-    /// What was observed.
+    /// A description of the observation.
     pub detail: String,
     /// When it failed, in simulated time.
     pub at: Duration,
@@ -111,18 +111,18 @@ pub struct RunReport {
 }
 
 /// Longest time until the cluster has formed.
-const FORMING: Duration = Duration::from_secs(40);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 /// After the faults end, a write must succeed within five maximum election timeouts.
 pub(crate) const RECOVERY: Duration =
     Duration::from_millis(5 * limits::ELECTION_TIMEOUT.as_millis() as u64 * 3 / 2);
 /// After the faults end, all members must be voters again within this time.
-const REJOINING: Duration = Duration::from_secs(60);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long clients continue after all members are back.
 pub(crate) const SETTLING: Duration = Duration::from_secs(3);
 /// How long the cluster is idle at the end. Every lease expires in this time.
-const QUIET: Duration = Duration::from_secs(12);
+const FINAL_IDLE_PERIOD: Duration = Duration::from_secs(12);
 /// How often to check which members accept each other's certificates.
-const PROBE: Duration = Duration::from_millis(200);
+const TRUST_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// How much longer than its TTL a lease may live. A change of leader restarts the TTL.
 const LEASE_SLACK: Duration = Duration::from_secs(4);
 
@@ -320,8 +320,12 @@ impl SeedRun {
             }
         }
         let (backup, loss) = self.restore_recovery.draw(self.options.faults);
-        backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
-        loss.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Lose));
+        if let Some(delay) = backup {
+            self.start_timer(delay, RunTimer::Backup);
+        }
+        if let Some(delay) = loss {
+            self.start_timer(delay, RunTimer::Lose);
+        }
 
         self.run_until(ends, |_| false)?;
         self.heal()?;
@@ -340,7 +344,8 @@ impl SeedRun {
     }
 
     fn form(&mut self) -> CheckResult {
-        let formed = self.run_until(FORMING, |seed_run| seed_run.cluster.is_complete())?;
+        let formed =
+            self.run_until(BOOTSTRAP_TIMEOUT, |seed_run| seed_run.cluster.is_complete())?;
         if formed { Ok(()) } else { blocked("the cluster did not form") }
     }
 
@@ -362,7 +367,7 @@ impl SeedRun {
         }
 
         let is_complete =
-            self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
+            self.run_until(since + REJOIN_TIMEOUT, |seed_run| seed_run.cluster.is_complete())?;
         if !is_complete {
             return blocked("not all members came back after the faults had ended");
         }
@@ -377,7 +382,7 @@ impl SeedRun {
     /// Completes an upgrade that has begun, after which the cluster version must rise.
     fn upgrade_ends(&mut self) -> CheckResult {
         self.upgrader.end();
-        let until = self.cluster.now() + REJOINING;
+        let until = self.cluster.now() + REJOIN_TIMEOUT;
         if self.run_until(until, |seed_run| seed_run.upgrader.is_done(&seed_run.cluster))? {
             return Ok(());
         }
@@ -402,7 +407,7 @@ impl SeedRun {
                     .leader()
                     .is_some_and(|leader| seed_run.waits_for_lost_nodes(leader))
         };
-        if self.run_until(since + REJOINING, over)? {
+        if self.run_until(since + REJOIN_TIMEOUT, over)? {
             return Ok(());
         }
 
@@ -424,9 +429,9 @@ impl SeedRun {
             RotationAction::Stable => true,
             RotationAction::Wait { pending, blocked: false } => {
                 let Some(trusted) = self.cluster.trusted(leader) else { return false };
-                let far = trusted
-                    .rotation
-                    .is_some_and(|it| to_seconds(it.deadline) > self.cluster.wall(leader) + 1000);
+                let far = trusted.rotation.is_some_and(|rotation| {
+                    to_seconds(rotation.deadline) > self.cluster.wall(leader) + 1000
+                });
                 far && pending
                     .iter()
                     .all(|id| self.cluster.hosts().iter().all(|host| host.id() != *id))
@@ -474,8 +479,8 @@ impl SeedRun {
         let healed = self.cluster.now();
         self.workload.stop_requests();
         self.managers.iter().for_each(Managers::end);
-        self.run_until(healed + QUIET, |_| false)?;
-        self.run_until(healed + QUIET + Duration::from_secs(20), |seed_run| {
+        self.run_until(healed + FINAL_IDLE_PERIOD, |_| false)?;
+        self.run_until(healed + FINAL_IDLE_PERIOD + Duration::from_secs(20), |seed_run| {
             seed_run.has_converged()
         })?;
 
@@ -630,7 +635,7 @@ impl SeedRun {
     fn run_timer_expired(&mut self, timer: RunTimer) -> CheckResult {
         match timer {
             RunTimer::Probe => {
-                self.start_timer(PROBE, timer);
+                self.start_timer(TRUST_PROBE_INTERVAL, timer);
                 self.invariants.probe(&self.cluster)?;
             }
             RunTimer::Operator => {
@@ -811,7 +816,9 @@ mod tests {
         let options =
             RunOptions { faults: Duration::from_secs(15), rotate: true, ..RunOptions::default() };
         let reports: Vec<RunReport> = (0..4).map(|seed| run(seed, &options)).collect();
-        reports.iter().for_each(|report| assert_eq!(report.failure, None, "seed {}", report.seed));
+        for report in reports.iter() {
+            assert_eq!(report.failure, None, "seed {}", report.seed);
+        }
         let settled =
             |report: &RunReport| report.counts.get("rotations settled").copied().unwrap_or(0);
         assert!(reports.iter().map(settled).sum::<u64>() > 2);

@@ -204,7 +204,9 @@ mod tests {
     fn hash_depends_on_order() {
         let hash = |parts: &[&[u64]]| {
             let mut trace = Trace::new(false);
-            parts.iter().for_each(|part| trace.fold(part));
+            for part in parts.iter() {
+                trace.fold(part);
+            }
             trace.hash()
         };
         assert_eq!(hash(&[&[1, 2], &[3]]), hash(&[&[1], &[2, 3]]));

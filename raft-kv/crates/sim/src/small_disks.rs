@@ -38,9 +38,11 @@ const LEASE_TTL: i64 = 10;
 const GIVE_UP: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a request is repeated.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// How long a crashed host stays down.
+const RESTART_DELAY: Duration = Duration::from_millis(300);
 /// The interval at which the disks and the responses are checked.
-const STEP: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 type Response = Result<NodeResponse, Error>;
 
@@ -157,7 +159,9 @@ impl Scenario {
         // With large disks, the others keep their logs. Otherwise, the member needs a snapshot.
         if self.random.random_bool(0.5) {
             let others = (0..HOSTS).filter(|host| *host != absent);
-            others.for_each(|host| self.cluster.set_disk_bytes(host, u64::MAX));
+            for host in others {
+                self.cluster.set_disk_bytes(host, u64::MAX);
+            }
             self.value_bytes = MAX_VALUE_BYTES;
             while ((self.keys * self.value_bytes) as u64) < self.cluster.hosts()[absent].free() {
                 self.write()?;
@@ -194,7 +198,7 @@ impl Scenario {
             }
             if self.write()?.iter().any(|response| matches!(response, Err(Error::Rejected(_)))) {
                 rejected_rounds += 1;
-                self.run_for(PAUSE)?;
+                self.run_for(RETRY_DELAY)?;
             } else {
                 rejected_rounds = 0;
             }
@@ -238,7 +242,7 @@ impl Scenario {
                 Err(Error::Rejected(Rejection::NoDiskRoom { .. })) => count = count.div_ceil(2),
                 Err(_) => {}
             }
-            self.run_for(PAUSE)?;
+            self.run_for(RETRY_DELAY)?;
         }
         Ok(())
     }
@@ -249,7 +253,7 @@ impl Scenario {
         loop {
             match self.ask(command.clone())? {
                 Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => return Ok(()),
-                Err(_) if self.cluster.now() < deadline => self.run_for(PAUSE)?,
+                Err(_) if self.cluster.now() < deadline => self.run_for(RETRY_DELAY)?,
                 Err(error) => return violation(CHECK, format!("{failure}: {error}")),
             };
         }
@@ -264,10 +268,10 @@ impl Scenario {
         if self.cluster.running_hosts().len() == HOSTS && self.random.random_bool(self.crash_rate) {
             let host = self.running_host();
             self.cluster.crash(host, self.random.random());
-            self.cluster.restart(host, PAUSE);
+            self.cluster.restart(host, RESTART_DELAY);
             // Wait for the member to return. If it missed many writes it could need a snapshot,
             // which is a separate scenario.
-            self.run_for(2 * PAUSE)?;
+            self.run_for(2 * RESTART_DELAY)?;
         }
 
         let host = self.running_host();
@@ -275,7 +279,7 @@ impl Scenario {
         let tickets: Vec<_> = requests.into_iter().filter_map(send).collect();
         let mut responses = BTreeMap::new();
         while responses.len() < tickets.len() {
-            for event in self.run_for(STEP)? {
+            for event in self.run_for(POLL_INTERVAL)? {
                 if let ClusterEvent::Response(_, ticket, response) = event
                     && tickets.contains(&ticket)
                 {
@@ -296,7 +300,7 @@ impl Scenario {
             if self.cluster.now() > deadline {
                 return violation(CHECK, format!("{failure} within {GIVE_UP:?}"));
             }
-            self.run_for(PAUSE)?;
+            self.run_for(RETRY_DELAY)?;
         }
         Ok(())
     }
@@ -304,8 +308,8 @@ impl Scenario {
     /// Runs the cluster, and returns what has happened. Fails if a disk becomes full.
     fn run_for(&mut self, time: Duration) -> Result<Vec<ClusterEvent>, Violation> {
         let mut happened = Vec::new();
-        for _ in 0..time.as_millis() / STEP.as_millis() {
-            self.cluster.run_for(STEP, &mut happened);
+        for _ in 0..time.as_millis() / POLL_INTERVAL.as_millis() {
+            self.cluster.run_for(POLL_INTERVAL, &mut happened);
             if let Some(host) = self.cluster.hosts().iter().position(|host| host.free() == 0) {
                 return Err(Violation::new(CHECK, format!("the disk of m{host} is full")));
             }

@@ -29,7 +29,7 @@ use crate::scheduler::span;
 const INTERVAL_DURING_ROTATION: Duration = Duration::from_millis(100);
 const USUAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long connections stay open after their root is no longer trusted.
-const GRACE: Duration = Duration::from_millis(400);
+const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Longest usual time until a new certificate is on the disk.
 const MAX_SAVE_TIME: Duration = Duration::from_millis(60);
 /// Timeout of a request that changes the CA.
@@ -140,7 +140,7 @@ impl Cluster {
             let is_reachable = !self.network.is_parted(own, id);
             is_reachable
                 && self.own_handshake_failure(asking, host).is_none()
-                && members(host).any(|it| it == stranger)
+                && members(host).any(|id| id == stranger)
         })
     }
 
@@ -264,7 +264,8 @@ impl Cluster {
         if credentials.trust_settings != trust_settings {
             credentials.trust_settings = trust_settings;
             let incarnation = self.hosts[host].incarnation;
-            self.scheduler.after(GRACE, ScheduledEvent::CheckConnections(host, incarnation));
+            self.scheduler
+                .after(DISTRUST_GRACE_PERIOD, ScheduledEvent::CheckConnections(host, incarnation));
         }
     }
 
@@ -289,8 +290,10 @@ impl Cluster {
         let newest = record.is_some_and(|record| {
             record.issuer == trusted.issuing_root().digest && record.serial == serial[..]
         });
-        let introducing =
-            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let introducing = trusted
+            .rotation
+            .as_ref()
+            .is_some_and(|rotation| rotation.phase == RotationPhase::Introduce);
         let saving_certificate =
             self.ca.saving_certificate.get(&host) == Some(&self.hosts[host].incarnation);
 
@@ -334,17 +337,17 @@ impl Cluster {
         let conf = self.hosts[host].applied().map(|at| at.conf).unwrap_or_default();
         let alone = conf.voters.len() + conf.learners.len() == 1;
         let own = self.hosts[host].credentials.as_ref().map(|credentials| credentials.certificate);
-        seen.extend(
-            own.filter(|_| alone).map(|certificate| (id, certificate.root, certificate.serial)),
-        );
+        if alone && let Some(certificate) = own {
+            seen.extend([(id, certificate.root, certificate.serial)]);
+        }
 
         let newly_verified = |(id, root, serial): (NodeId, RootDigest, u64)| {
             let is_trusted = trusted.roots.iter().any(|known| known.digest == root);
             let record = self
                 .record_of(host, id)
-                .filter(|it| it.issuer == root && it.verified != Some(root));
-            let newest = |it: &CertifiedNode| it.serial == serial.to_be_bytes()[..];
-            record.filter(|it| is_trusted && newest(it)).map(|it| (id, it))
+                .filter(|node| node.issuer == root && node.verified != Some(root));
+            let newest = |certified: &CertifiedNode| certified.serial == serial.to_be_bytes()[..];
+            record.filter(|record| is_trusted && newest(record)).map(|record| (id, record))
         };
 
         let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(newly_verified).collect();
@@ -358,7 +361,9 @@ impl Cluster {
     /// Proposes the next step of a rotation, if this member leads.
     fn advance_rotation(&mut self, host: HostId) {
         let leadership = self.hosts[host].engine().map(|engine| engine.leadership());
-        let leads = leadership.is_some_and(|it| it.leader == Some(self.hosts[host].id) && it.ready);
+        let leads = leadership.is_some_and(|leadership| {
+            leadership.leader == Some(self.hosts[host].id) && leadership.ready
+        });
         if !leads || self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Drive)) {
             return;
         }
@@ -437,9 +442,8 @@ impl Cluster {
     pub fn is_excluded(&self, host: HostId) -> bool {
         let leader = self.leader().filter(|leader| *leader != host);
         let trust_settings = leader.and_then(|leader| self.trust_settings(leader));
-        let credentials = self.hosts[host].credentials.as_ref().filter(|_| self.hosts[host].member);
-        match (trust_settings, credentials) {
-            (Some(trust_settings), Some(credentials)) => {
+        match (trust_settings, &self.hosts[host].credentials) {
+            (Some(trust_settings), Some(credentials)) if self.hosts[host].member => {
                 !trust_settings.accepts(&credentials.certificate)
             }
             _ => false,
@@ -463,7 +467,10 @@ impl Cluster {
             contact,
             |proposal| matches!(proposal, TrustProposal::Readmission(host, _) if *host == excluded_host),
         );
-        let Some(trusted) = self.trusted(contact).filter(|_| !asked) else { return };
+        if asked {
+            return;
+        }
+        let Some(trusted) = self.trusted(contact) else { return };
 
         let certificate =
             SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
@@ -555,10 +562,12 @@ impl Cluster {
     pub(crate) fn trust_changed(&mut self, host: HostId) {
         if self.options.text {
             let trusted = self.trusted(host);
-            let trust_revision = trusted.as_ref().map(|it| it.trust_revision);
-            let rotation = trusted.and_then(|it| it.rotation);
+            let trust_revision = trusted.as_ref().map(|trusted| trusted.trust_revision);
+            let rotation = trusted.and_then(|trusted| trusted.rotation);
             let nodes = self.hosts[host].store.view(read::nodes).unwrap_or_default();
-            let known = |it: &CertifiedNode| (it.id, it.issuer.0[7], it.verified.map(|by| by.0[7]));
+            let known = |certified: &CertifiedNode| {
+                (certified.id, certified.issuer.0[7], certified.verified.map(|by| by.0[7]))
+            };
             let nodes: Vec<_> = nodes.iter().map(known).collect();
             self.trace.line(self.scheduler.now(), || {
                 format!(

@@ -33,7 +33,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of retries of a request.
 const RETRIES: u32 = 4;
 
-/// What clients do, and how often.
+/// The kinds of requests that clients send, and their frequencies.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct WorkloadParams {
     /// Number of clients.
@@ -52,7 +52,7 @@ pub struct WorkloadParams {
     pub serializable: f64,
 }
 
-/// What a client's request does.
+/// The kind of a client's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestKind {
     Put,
@@ -286,7 +286,8 @@ impl Workload {
     /// Requests the changes that are due, as the leader does in production once a second.
     fn keep_schedules(&mut self, cluster: &mut Cluster, host: HostId) {
         let member = &cluster.hosts()[host];
-        let leads = member.engine().is_some_and(|it| it.leadership().leader == Some(member.id()));
+        let leads =
+            member.engine().is_some_and(|engine| engine.leadership().leader == Some(member.id()));
         let now = cluster.millis(host);
         let due = |view: &dyn StateView| read::points_due(view, now);
         if leads && cluster.read(host, due).is_ok_and(|due| due.is_due) {

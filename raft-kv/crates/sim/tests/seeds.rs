@@ -60,8 +60,9 @@ fn lasting_faults_detect_a_leader_that_stays_and_renewals_that_wait() {
     for mutation in [mutation::StalledLeaderStays, mutation::RenewAfterApply] {
         let faults = Duration::from_secs(1);
         let options = RunOptions { mutation: Some(mutation), faults, ..RunOptions::default() };
-        let is_found =
-            |seed| run(seed, &options).failure.is_some_and(|it| it.check.contains("lasting"));
+        let is_found = |seed| {
+            run(seed, &options).failure.is_some_and(|failure| failure.check.contains("lasting"))
+        };
         assert!((0..200).any(is_found), "{mutation:?} was not detected in 200 seeds");
     }
 }
@@ -102,7 +103,8 @@ fn each_invariant_over_all_features_detects_a_mutation() {
             faults,
             ..RunOptions::default()
         };
-        let is_found = |seed| run(seed, &options).failure.is_some_and(|it| it.check == check);
+        let is_found =
+            |seed| run(seed, &options).failure.is_some_and(|failure| failure.check == check);
         assert!((0..40).any(is_found), "{check:?} did not detect {mutation:?} in 40 seeds");
     }
 }

@@ -95,7 +95,10 @@ impl Bench {
         let first = self.machine.applied().index + 1;
         // The changes of a removed member are rejected.
         let conf = self.machine.applied().conf;
-        let member = conf.voters.first().copied().filter(|_| !conf.votes(VOTER)).unwrap_or(VOTER);
+        let member = match conf.voters.first() {
+            Some(first) if !conf.votes(VOTER) => *first,
+            _ => VOTER,
+        };
         let entries = (first..).zip(entries).map(|(index, commands)| CommittedEntry {
             index,
             term: self.term,

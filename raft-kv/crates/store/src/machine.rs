@@ -149,7 +149,7 @@ impl<S: StateStore> StateMachine<S> {
         DiskUsage { written, leased }
     }
 
-    /// What the leader last reported about the disk space for the history.
+    /// Returns the leader's latest report on the disk space that is available for the history.
     pub fn disk_share(&self) -> DiskShare {
         self.state.disk_share
     }

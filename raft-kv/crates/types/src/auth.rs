@@ -53,7 +53,7 @@ impl Caller {
     }
 }
 
-/// What a permission allows.
+/// The kind of access that a permission allows.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum PermissionKind {
     /// Reading.
@@ -69,7 +69,7 @@ wire_enum!(PermissionKind { 0 => Read, 1 => Write, 2 => ReadWrite });
 /// One permission of a role.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Permission {
-    /// What the permission allows.
+    /// The kind of access that the permission allows.
     pub kind: PermissionKind,
     /// The keys that it covers.
     pub range: KeyRange,

@@ -134,7 +134,7 @@ pub enum NotDone {
         "this client has used up its share of the {what}; close some of them, or try again later"
     )]
     LimitReached {
-        /// What is limited, for example `backups in progress`.
+        /// The resource that is limited, for example `backups in progress`.
         what: String,
     },
     /// Too many join attempts with an invalid token. The token of this request was not checked.
@@ -588,7 +588,7 @@ pub enum Rejection {
     /// A batch of changes is too large for one transaction.
     #[error("the batch has {len} {what}, the limit is {max}; split it")]
     BatchTooLarge {
-        /// What there are too many of.
+        /// The kind of item of which there are too many.
         what: String,
         /// Their number.
         len: u64,
@@ -633,7 +633,7 @@ pub enum Rejection {
     NoDiskRoom {
         /// An estimate of what the request would write, in bytes.
         needed: u64,
-        /// What the fullest voter has room for, in bytes.
+        /// The bytes that the fullest voter has room for.
         room: u64,
     },
     /// The receiver of a snapshot does not have enough free disk space for it.
@@ -1076,9 +1076,9 @@ impl StorageFailure {
     }
 }
 
-/// What to do about a full disk.
+/// The advice that is given for a full disk.
 const DISK_FULL: &str = "the disk is full: free some space, then try again";
-/// What to do about damaged data.
+/// The advice that is given for damaged data.
 const DAMAGED: &str = "the data of this member is damaged; restart it to fetch the data from the \
                        other members. If they reject it, run `raft-kv member rm`, empty its data \
                        directory and let it join again";

@@ -7,7 +7,8 @@
 
 use crate::limits::{CHANGE_KEY_COPIES, CHANGE_OVERHEAD_BYTES, READ_OVERHEAD_BYTES};
 
-/// What a member is doing with a key, which determines how much memory the key takes.
+/// The operation that a member is performing on a key, which determines how much memory the key
+/// takes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Footprint {
     /// The key has been read, and is part of a response or an event.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The number of buckets that have an upper bound. One additional bucket counts all longer
 /// durations.
-const BOUNDS: usize = 17;
+const BOUNDED_BUCKETS: usize = 17;
 /// The upper bound of the first bucket, in nanoseconds. Each further bound is twice the previous
 /// one, up to 8.192 seconds. These bounds include the bounds of etcd's disk histograms.
 const FIRST_BOUND: u64 = 125_000;
@@ -19,7 +19,7 @@ pub struct Histogram(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    buckets: [AtomicU64; BOUNDS + 1],
+    buckets: [AtomicU64; BOUNDED_BUCKETS + 1],
     /// The sum of all durations in nanoseconds.
     sum: AtomicU64,
 }
@@ -30,15 +30,19 @@ impl Histogram {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         // How often the first bound must be doubled to reach this duration.
         let doublings = u64::BITS - (nanos.saturating_sub(1) / FIRST_BOUND).leading_zeros();
-        self.0.buckets[BOUNDS.min(doublings as usize)].fetch_add(1, Relaxed);
+        self.0.buckets[BOUNDED_BUCKETS.min(doublings as usize)].fetch_add(1, Relaxed);
         self.0.sum.fetch_add(nanos, Relaxed);
     }
 
     /// Returns each bucket's upper bound in seconds, together with its count. The counts are not
     /// cumulative, and the last bound is infinite.
-    pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
+    pub fn buckets(&self) -> [(f64, u64); BOUNDED_BUCKETS + 1] {
         std::array::from_fn(|at| {
-            let bound = if at == BOUNDS { f64::INFINITY } else { (FIRST_BOUND << at) as f64 / 1e9 };
+            let bound = if at == BOUNDED_BUCKETS {
+                f64::INFINITY
+            } else {
+                (FIRST_BOUND << at) as f64 / 1e9
+            };
             (bound, self.0.buckets[at].load(Relaxed))
         })
     }

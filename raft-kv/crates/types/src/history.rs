@@ -322,8 +322,8 @@ impl UndoRequest {
     }
 }
 
-/// What an undo would do. Each list is truncated at about `MAX_DIFF_PAGE_BYTES`, but the counts are
-/// always complete.
+/// The changes that an undo would make. Each list is truncated at about `MAX_DIFF_PAGE_BYTES`, but
+/// the counts are always complete.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UndoPreview {
     /// The current revision, which the preview is based on.

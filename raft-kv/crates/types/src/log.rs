@@ -37,7 +37,7 @@ impl Entry {
     }
 }
 
-/// What Raft must persist besides the log.
+/// The state that Raft must persist in addition to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HardState {
     /// The highest known term.

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::{NodeId, wire_enum, wire_struct};
 
-/// What the cluster stores about a member besides its Raft role.
+/// The cluster's record of a member, apart from its Raft role.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberRecord {
     /// The member's node ID, which is also its Raft ID.

@@ -66,7 +66,7 @@ pub enum PointChange {
         point: String,
         /// Restores only keys that start with this prefix; `None` for all keys.
         prefix: Option<Bytes>,
-        /// What happens to objects of the kind `secret`.
+        /// How objects of the kind `secret` are treated.
         secrets: SecretRollback,
         /// Who requested it; also the author of the point that undoes the rollback.
         author: String,

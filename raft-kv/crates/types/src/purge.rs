@@ -65,7 +65,7 @@ impl ReportedNode {
     }
 }
 
-/// What a purge does, or has done.
+/// The changes that a purge makes, or has made.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct PurgeReport {
     /// The nodes that are removed.

@@ -35,7 +35,9 @@ impl fmt::Debug for DataKey {
 impl Wire for DataKey {
     fn encode(&self, out: &mut impl Sink) {
         self.id.encode(out);
-        self.key.iter().for_each(|byte| byte.encode(out));
+        for byte in self.key.iter() {
+            byte.encode(out);
+        }
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         let id = u64::decode(input)?;

@@ -38,7 +38,7 @@ macro_rules! secrets {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What an attacker can do with it.
+            /// Describes what an attacker can do with it.
             pub fn gives(self) -> &'static str {
                 match self { $(Self::$variant => $gives,)* }
             }
@@ -175,7 +175,7 @@ impl Role {
         }
     }
 
-    /// What an attacker who controls such a node can do until the node is removed.
+    /// Describes what an attacker who controls such a node can do until the node is removed.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn attacker_can(self) -> &'static str {
         match self {

@@ -112,7 +112,7 @@ listed! {
 }
 
 listed! {
-    /// What an [`Operation`] does with a [`StateClass`].
+    /// The effect of an [`Operation`] on a [`StateClass`].
     Effect {
         /// It returns to an earlier state.
         Reverted = "reverted",
@@ -151,7 +151,7 @@ impl StateClass {
         }
     }
 
-    /// What `operation` does with this class.
+    /// Returns the effect of `operation` on this class.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn effect(self, operation: Operation) -> Effect {
         use Effect::*;

@@ -40,7 +40,7 @@ macro_rules! digest {
         }
         impl Wire for $name {
             fn encode(&self, out: &mut impl Sink) {
-                self.0.iter().for_each(|byte| byte.encode(out));
+                for byte in &self.0 { byte.encode(out); }
             }
             fn decode(input: &mut Reader) -> Result<Self, Malformed> {
                 let mut bytes = [0; 32];
@@ -892,7 +892,7 @@ pub enum CaResponse {
     Lock(AutolockStatus),
     /// The data keys.
     Keys(SealingKeys),
-    /// What a purge has done, or would do.
+    /// The changes that a purge has made, or would make.
     Purge(Box<PurgeReport>),
 }
 wire_enum!(CaResponse {
@@ -1080,7 +1080,10 @@ impl CertifiedNode {
     /// The root of the certificate that the node is believed to use. This can differ from `issuer`,
     /// because the node may not have received its newest certificate.
     pub fn root_in_use(&self) -> RootDigest {
-        self.verified.filter(|_| self.is_unconfirmed()).unwrap_or(self.issuer)
+        match self.verified {
+            Some(verified) if self.is_unconfirmed() => verified,
+            _ => self.issuer,
+        }
     }
 
     /// Whether `is_accepted` holds both for the root of the node's newest certificate and for the

@@ -194,7 +194,9 @@ pub fn read(path: &str) -> Result<Project, String> {
     if project.name.is_empty() {
         project.name = default_name(&absolute);
     }
-    project.warnings.iter_mut().for_each(|warning| *warning = format!("{path}: {warning}"));
+    for warning in &mut project.warnings {
+        *warning = format!("{path}: {warning}");
+    }
     Ok(project)
 }
 

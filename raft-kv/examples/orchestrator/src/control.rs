@@ -232,7 +232,9 @@ async fn ps(store: &Store) -> Result<Value, Error> {
     // The tasks of a deleted service show its ID.
     for service in store.list::<Service>(ObjectBy::All).await? {
         let own = tasks.iter_mut().filter(|task| task.service == service.id);
-        own.for_each(|task| task.service.clone_from(&service.name));
+        for task in own {
+            task.service.clone_from(&service.name);
+        }
     }
     tasks.sort_by_key(|task| (task.service.clone(), task.slot, task.status.state, task.created));
 

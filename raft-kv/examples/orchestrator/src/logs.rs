@@ -66,9 +66,10 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
 
         for Task { id, service, slot, node, log } in tasks {
             let is_this_task = args.name.len() >= SHORT_ID_LEN && id.starts_with(&args.name);
-            let Some(path) = log.filter(|_| service == args.name || is_this_task) else {
+            if service != args.name && !is_this_task {
                 continue;
-            };
+            }
+            let Some(path) = log else { continue };
 
             let name = format!("{service}.{slot}.{id:.SHORT_ID_LEN$}@{}", node.unwrap_or_default());
             let log = logs.entry(id).or_insert_with(|| {

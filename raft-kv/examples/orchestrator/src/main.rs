@@ -77,7 +77,9 @@ fn run(Args { action, data_dir, json }: Args) -> Result<(), BoxError> {
         Action::Logs(args) => logs::run(&args, &data_dir),
         Action::Send(command) => {
             if let ManagerCommand::Deploy { file, .. } = &command {
-                file.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+                for warning in &file.warnings {
+                    eprintln!("warning: {warning}");
+                }
             }
             let response = control::send(&data_dir, &command)?;
             let columns = (!json).then(|| command.columns());

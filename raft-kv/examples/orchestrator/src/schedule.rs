@@ -355,19 +355,25 @@ fn update_service(
     for mut slot in slots {
         // If two tasks have the current spec, one of them is stopped.
         let spare = slot.current.iter().skip(1);
-        slot.lost.iter().chain(spare).for_each(|task| decision.end(task, TaskState::Shutdown));
+        for task in slot.lost.iter().chain(spare) {
+            decision.end(task, TaskState::Shutdown);
+        }
         let needs_task =
             slot.current.is_empty() && slot.is_fillable && slot.may_start(restart, now);
 
         // A task that was never assigned serves nobody, so it can be replaced right away.
         let unplaced = slot.old.extract_if(.., |task| task.node.is_none());
-        unplaced.for_each(|task| decision.end(task, TaskState::Shutdown));
+        for task in unplaced {
+            decision.end(task, TaskState::Shutdown);
+        }
 
         // A slot that is already being updated must not count against its own turn.
         let counted = usize::from(slot.is_updating(update, now));
         if slot.runs_for(update.monitor, now) {
             // The update of the slot is complete, so the old tasks can be stopped.
-            slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown));
+            for task in &slot.old {
+                decision.end(task, TaskState::Shutdown);
+            }
         } else if needs_task && slot.old.is_empty() && !slot.is_stopping {
             decision.changes.push(create(slot.position));
         } else if needs_task

@@ -272,9 +272,13 @@ services:
     }
 
     // Both workers and a manager are killed at the same time. All tasks are replaced.
-    cluster.workers.iter_mut().for_each(|(_, running)| *running = None);
+    for (_, running) in &mut cluster.workers {
+        *running = None;
+    }
     cluster.managers[0].1 = None;
-    (0..2).for_each(|number| cluster.start_worker(number));
+    for number in 0..2 {
+        cluster.start_worker(number);
+    }
     let last = wait_for("all tasks are replaced", || {
         let now = cluster.running(1, 4);
         now.keys().all(|id| !moved.contains_key(id)).then_some(now)
@@ -376,7 +380,9 @@ async fn workers_that_a_backup_with_an_older_root_locks_out_return_with_their_ta
     assert!(!client.ca_status().await.unwrap().is_backup_outdated());
 
     cluster.restore(key).await;
-    (0..2).for_each(|worker| cluster.enroll_again(worker));
+    for worker in 0..2 {
+        cluster.enroll_again(worker);
+    }
     cluster.deploy_web(1, 3);
     let after = cluster.running(0, 3);
     assert!(before.keys().all(|id| after.contains_key(id)), "{before:?} became {after:?}");

@@ -67,7 +67,8 @@ fn read(
 /// The files of an archive, and where they should end.
 pub(crate) struct Listing {
     pub(crate) catalog: Catalog,
-    /// What the archiver recorded last, or why the end of the archive is lost.
+    /// The end of the archive as the archiver last recorded it, or the reason why it is
+    /// lost.
     pub(crate) end: Result<BackupInfo, String>,
     pub(crate) ended: Option<ArchiveEnd>,
 }

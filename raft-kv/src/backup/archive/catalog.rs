@@ -112,7 +112,7 @@ pub(crate) fn missing_file(after: Position, to: Position) -> String {
 fn position(text: &str) -> Option<Position> {
     let (revision, index) = text.split_once('_')?;
     Some(Position {
-        revision: revision.parse().ok().filter(|it| *it > 0)?,
+        revision: revision.parse().ok().filter(|revision| *revision > 0)?,
         index: index.parse().ok()?,
     })
 }
@@ -166,7 +166,7 @@ pub(crate) struct Catalog {
 impl Catalog {
     pub(crate) fn of(entries: impl IntoIterator<Item = ArchiveFile>) -> Self {
         let (mut fulls, mut changes): (Vec<_>, Vec<_>) =
-            entries.into_iter().partition(|it| it.is_full());
+            entries.into_iter().partition(|entry| entry.is_full());
         fulls.sort();
         changes.sort();
         Self { fulls, changes }
@@ -198,8 +198,8 @@ impl Catalog {
     }
 
     pub(crate) fn remove(&mut self, entry: ArchiveFile) {
-        self.fulls.retain(|it| *it != entry);
-        self.changes.retain(|it| *it != entry);
+        self.fulls.retain(|known| *known != entry);
+        self.changes.retain(|known| *known != entry);
     }
 
     /// The file after which the changes should continue: the last incremental backup, or the first

@@ -253,7 +253,7 @@ impl ArchiveDir {
         let key = key.cloned();
         let Listing { catalog, end, .. } =
             blocking(move || Listing::read(&dir, key.as_ref())).await?;
-        Ok(end.err().filter(|_| !catalog.is_empty()))
+        Ok(if catalog.is_empty() { None } else { end.err() })
     }
 
     /// Records that the archive ends where `last` ends, and that nothing else had changed by its
@@ -396,7 +396,9 @@ impl ArchiveDir {
     async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), BackupError> {
         let names: Vec<String> = entries.iter().map(|entry| entry.name()).collect();
         self.with_lock(move |dir| dir.remove(&names)).await?;
-        entries.into_iter().for_each(|entry| self.catalog.remove(entry));
+        for entry in entries {
+            self.catalog.remove(entry);
+        }
         Ok(())
     }
 

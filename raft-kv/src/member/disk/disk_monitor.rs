@@ -16,7 +16,7 @@ use crate::member::config::{FreeSpace, Tuning};
 /// The size of a log segment on the smallest disks, in bytes. The largest entry fits into one
 /// segment.
 const MIN_SEGMENT_BYTES: u64 = 2 << 20;
-/// What a compaction may write on the smallest disks, in bytes: a quarter of their reserve.
+/// The bytes that a compaction may write on the smallest disks: a quarter of their reserve.
 const MIN_COMPACTION_BYTES: u64 = 8 << 20;
 
 /// The disk of a data directory.

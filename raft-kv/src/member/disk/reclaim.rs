@@ -45,7 +45,8 @@ pub(crate) struct ReclaimTask {
     follows_checkpoint: bool,
 }
 
-/// What a state has to keep, and what it has given up. The sizes are in bytes.
+/// The sizes of the data that a state must keep, and of the data that it has released. The sizes
+/// are in bytes.
 struct StateSizes {
     /// An estimate of the records that a compaction has to keep.
     needed: u64,

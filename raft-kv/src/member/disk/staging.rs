@@ -218,7 +218,9 @@ mod tests {
     const OLD_MEMBER: &str = "epoch-1";
 
     fn write_member(dir: &Path, content: &str) {
-        PARTS.iter().for_each(|part| fs::write(dir.join(part), content).unwrap());
+        for part in PARTS.iter() {
+            fs::write(dir.join(part), content).unwrap();
+        }
     }
 
     /// Returns the common content of all parts, or `None` if there are no parts.

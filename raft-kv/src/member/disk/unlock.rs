@@ -131,7 +131,7 @@ pub(crate) async fn serve_key(
         let answered = async {
             let mut request = zeroize::Zeroizing::new(String::new());
             (&mut stream).take(MAX_TEXT).read_to_string(&mut request).await?;
-            let key = current().filter(|_| *request == SHOW);
+            let key = if *request == SHOW { current() } else { None };
             if key.is_some() {
                 tracing::info!(target: "audit", action = "unlock-key-show", caller = "owner of the data directory", from = "local", result = "ok");
             }

@@ -53,7 +53,11 @@ impl MemberContext {
             None => Err(Error::NotDone(NotDone::NoLeader)),
             Some(leader) if leader == self.me => Ok(LeaderReport {
                 name: self.name.clone(),
-                controllers: self.controller_statuses().into_iter().map(|it| it.name).collect(),
+                controllers: self
+                    .controller_statuses()
+                    .into_iter()
+                    .map(|status| status.name)
+                    .collect(),
                 counts: self.fleet_counts.lock().clone(),
             }),
             Some(leader) => self.ask_member(leader, call::AskLeader, TIMEOUT).await,

@@ -36,7 +36,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// this long.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
-/// What a round of a background task returns.
+/// The result of one round of a background task.
 pub type RoundResult = Result<NextRound, TaskError>;
 
 /// When the next round of a task begins. The task is idle until then, however long that takes.

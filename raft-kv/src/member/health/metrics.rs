@@ -15,7 +15,7 @@ use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::DAMAGED_DIR;
 use crate::runtime::{EventCounts, StageDurations};
 
-/// What a member has measured since its start. The histograms are shared with the member, so they
+/// A member's measurements since it started. The histograms are shared with the member, so they
 /// keep counting.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -47,7 +47,7 @@ impl MemberContext {
         self.controllers.lock().iter().filter_map(|observe| observe()).collect()
     }
 
-    /// What this member has measured.
+    /// Returns this member's measurements.
     pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
         let (_, proposals) = self.runtime.status().await?;
         let damaged = self.disk.dir.join(DAMAGED_DIR);
@@ -76,7 +76,7 @@ impl MemberContext {
                 .tasks
                 .health()
                 .iter()
-                .map(|(name, it)| (*name, it.is_some()))
+                .map(|(name, failure)| (*name, failure.is_some()))
                 .collect(),
         })
     }

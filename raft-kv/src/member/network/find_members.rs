@@ -19,7 +19,7 @@ use raft_kv_remote::outgoing::send_request;
 /// How long a member is without a leader before it asks for addresses: longer than an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two rounds.
-const PAUSE: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for asking one member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -47,7 +47,7 @@ pub(crate) async fn find_members(
             Ok(Err(_)) => return,
             Err(_) => {
                 ask_for_addresses(&others, &endpoint, &endpoints).await;
-                timeout = PAUSE;
+                timeout = ROUND_INTERVAL;
             }
         }
     }

@@ -124,7 +124,7 @@ impl MemberContext {
             self.barrier(timeout).await?;
             self.read(|view| raft_kv_store::read::admit_change(view, &change))??;
             let members = self.read(raft_kv_store::read::members)?;
-            let voter = members.iter().find(|it| it.record.id == id && it.role.votes());
+            let voter = members.iter().find(|member| member.record.id == id && member.role.votes());
             if let Some(voter) = voter
                 && self.responds(&voter.record).await
             {

@@ -331,7 +331,7 @@ pub(crate) fn removed_message() -> String {
 }
 
 /// How long connections stay open after their root is no longer trusted.
-const GRACE: Duration = Duration::from_millis(400);
+const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Interval between checks of the open connections for certificates that have expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -345,7 +345,7 @@ enum Untrusted {
 
 impl MemberContext {
     /// Closes connections of removed nodes now. Connections that are no longer trusted are closed
-    /// after [`GRACE`], so that nodes with a newer certificate can reconnect first.
+    /// after [`DISTRUST_GRACE_PERIOD`], so that nodes with a newer certificate can reconnect first.
     pub(crate) fn recheck(self: &Arc<Self>, endpoint: &Endpoint) {
         self.close_untrusted(endpoint, Untrusted::RemovedNodes);
 
@@ -354,7 +354,7 @@ impl MemberContext {
         let endpoint = endpoint.downgrade();
         #[expect(clippy::disallowed_methods, reason = "the task is a timer that runs once")]
         tokio::spawn(async move {
-            tokio::time::sleep(GRACE).await;
+            tokio::time::sleep(DISTRUST_GRACE_PERIOD).await;
             if let (Some(member), Some(endpoint)) = (member.upgrade(), endpoint.upgrade()) {
                 member.close_untrusted(&endpoint, Untrusted::All);
             }

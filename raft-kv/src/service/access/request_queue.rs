@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 type Share = BudgetShare<Option<NodeId>>;
 
-/// What a request holds while it is being served.
+/// The resources that a request holds while it is being served.
 pub(crate) type QueueTurn = (Share, Option<Turn>);
 
 pub(crate) struct RequestQueue {

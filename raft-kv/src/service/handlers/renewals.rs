@@ -71,7 +71,7 @@ pub(crate) async fn renew(
     }
 }
 
-/// What a node has to know to stay in its cluster.
+/// The trust information that a node needs in order to stay in its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ClusterTrust {

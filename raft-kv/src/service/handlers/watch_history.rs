@@ -39,7 +39,7 @@ pub(crate) struct HistoryReader {
     /// The watchers whose search has finished, and that are waiting for a read.
     queue: ReadyQueue,
     reading: Option<oneshot::Receiver<Result<Chunks, StorageFailure>>>,
-    /// What the last read has returned, and nobody has taken yet.
+    /// The chunks from the last read that have not been consumed yet.
     read: Chunks,
 }
 
@@ -112,7 +112,9 @@ impl HistoryReader {
     /// Frees the chunks. They are read again later.
     pub(crate) fn let_go(&mut self) {
         self.reading = None;
-        self.read.drain(..).for_each(|((id, _), _)| self.queue.wake(id));
+        for ((id, _), _) in self.read.drain(..) {
+            self.queue.wake(id);
+        }
     }
 
     /// Collects the results of finished searches and reads. Returns `Poll::Ready` when

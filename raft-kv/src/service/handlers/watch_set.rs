@@ -213,7 +213,9 @@ impl WatchSet {
         // Swap the buffers instead of draining under the lock, because writes wait while it is
         // held.
         std::mem::swap(&mut self.woken, &mut *self.notifier.woken.lock());
-        self.woken.drain(..).for_each(|id| self.ready.wake(id));
+        for id in self.woken.drain(..) {
+            self.ready.wake(id);
+        }
     }
 
     /// Like [`next`](Self::next), but returns `None` instead of waiting, or after a long search.
@@ -350,10 +352,10 @@ impl WatchSet {
             self.queue_woken();
             let id = self.ready.take()?;
             // The watcher was removed or paused while it was being notified.
-            let Some(watcher) = self.watchers.get(&id).filter(|_| !self.paused.contains(&id))
-            else {
+            if self.paused.contains(&id) {
                 continue;
-            };
+            }
+            let Some(watcher) = self.watchers.get(&id) else { continue };
 
             let mut inner = self.service.member.runtime.watches().lock();
             self.before_batch =
@@ -390,7 +392,9 @@ impl Drop for WatchSet {
         let ids: Vec<WatcherId> = self.watchers.values().map(|watcher| watcher.id).collect();
         for some in ids.chunks(256) {
             let mut inner = self.service.member.runtime.watches().lock();
-            some.iter().for_each(|id| inner.remove(*id));
+            for id in some.iter() {
+                inner.remove(*id);
+            }
         }
     }
 }

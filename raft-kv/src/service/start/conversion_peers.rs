@@ -57,7 +57,7 @@ pub fn review_settings(config: &Config) -> (Option<String>, Vec<String>) {
     (addr, problems)
 }
 
-/// What another member has responded.
+/// Another member's response.
 #[derive(Debug)]
 pub enum PeerState {
     /// The member is also converting, and has sent this description of its directory.

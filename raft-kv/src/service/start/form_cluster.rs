@@ -162,7 +162,7 @@ pub(crate) async fn form_cluster(
         prover,
         endpoints: endpoints.to_vec(),
         // A member that only joins does not announce itself.
-        own: own_position.filter(|_| !new.config.no_create),
+        own: if new.config.no_create { None } else { own_position },
         can_create: new.config.kind.is_none(),
         converting: None.into(),
     });

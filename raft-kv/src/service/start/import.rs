@@ -217,9 +217,11 @@ fn seal_password(
     hash: &[u8],
     keyring: Option<&Keyring>,
 ) -> Result<SealedSecret, Rejection> {
-    let Some(keyring) = keyring.filter(|_| !hash.is_empty()) else {
+    if hash.is_empty() {
         return Ok(SealedSecret::default());
-    };
+    }
+    let Some(keyring) = keyring else { return Ok(SealedSecret::default()) };
+
     check_hash(&String::from_utf8_lossy(hash))?;
     Ok(keyring.seal(&password_of(user), hash))
 }

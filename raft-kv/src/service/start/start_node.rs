@@ -78,7 +78,7 @@ use crate::service::server;
 /// The number of frames and other connection events that can be queued for the Raft loop.
 const MAX_QUEUED_PEER_EVENTS: usize = 1024;
 
-/// What a member was started with.
+/// The parameters with which a member was started.
 struct Startup {
     dir: DataDir,
     tuning: Tuning,
@@ -710,7 +710,7 @@ fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
     });
 }
 
-/// What the state says about a node with a verified certificate.
+/// Looks up the standing of a node whose certificate has been verified.
 fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
     let known = state.view(|view| {
         raft_kv_store::read::holds_state(view)?

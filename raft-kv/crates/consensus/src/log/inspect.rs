@@ -103,7 +103,8 @@ impl<F: Files> RaftLog<F> {
         let continues_state = matches!(decision, OpenDecision::Keep | OpenDecision::Incomplete)
             && replayed.slots.len() as u64 + replayed.boundary.index >= state.index;
         let last = if continues_state { replayed.end } else { at_state };
-        let log = replayed.tail.filter(|_| continues_state).map(|tail| {
+        let tail = if continues_state { replayed.tail } else { None };
+        let log = tail.map(|tail| {
             Self::found(shared.clone(), options, identity, marker.counter + 1, replayed, tail)
         });
 

@@ -172,7 +172,9 @@ impl<F: Files> LogWriter<F> {
             self.last_number = write.number;
             marker = write.mark.or(marker);
             free.extend(write.free);
-            write.chunks.into_iter().for_each(|chunk| merge(&mut chunks, chunk));
+            for chunk in write.chunks {
+                merge(&mut chunks, chunk);
+            }
         }
 
         for chunk in &chunks {

@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{limits, mutation};
 
-/// What must be on disk before a message may be sent.
+/// The writes that must be on disk before a message may be sent.
 #[derive(Clone, Copy)]
 enum Barrier {
     /// The current term and vote.
@@ -55,7 +55,7 @@ enum Barrier {
     AllWrites,
 }
 
-/// What happens to the files of entries that are dropped from the log.
+/// How to treat the files of entries that are dropped from the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DroppedFiles {
     Recycle,
@@ -479,7 +479,9 @@ impl<L: LogView> RaftCore<L> {
         let leads = self.raw.raft.state == StateRole::Leader;
         self.ticks += 1;
         self.loss_detector.tick();
-        self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
+        for ticks in self.silent_ticks.values_mut() {
+            *ticks += 1;
+        }
         self.forget_silent_leader();
         if leads {
             self.remember_commit();

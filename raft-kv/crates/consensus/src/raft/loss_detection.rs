@@ -80,13 +80,14 @@ impl LossDetector {
     }
 }
 
-/// What this member knows about the sender of `response`, if it leads in the response's term.
+/// Returns this member's record of the sender's progress, if this member is the leader in the term
+/// of `response`.
 fn follower_progress<'a, S: Storage>(
     raw: &'a RawNode<S>,
     response: &Message,
 ) -> Option<&'a Progress> {
     let leads = raw.raft.state == StateRole::Leader && raw.raft.term == response.term;
-    raw.raft.prs().get(response.from).filter(|_| leads)
+    if leads { raw.raft.prs().get(response.from) } else { None }
 }
 
 /// Whether the follower was sent entries that it has not acknowledged yet. Its acknowledgement will

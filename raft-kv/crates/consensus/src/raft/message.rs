@@ -91,8 +91,8 @@ impl PeerMessage {
         self.0.get_msg_type() == MessageType::MsgRequestVoteResponse && !self.0.get_reject()
     }
 
-    /// What the sender claims to have on disk: a term, and the last index acknowledged in it (0 for
-    /// a vote). `None` if the message does not depend on the disk.
+    /// Returns the state that the sender claims to have on disk: a term, and the last index
+    /// acknowledged in it (0 for a vote). `None` if the message does not depend on the disk.
     pub fn promise(&self) -> Option<(Term, Index)> {
         match self.0.get_msg_type() {
             MessageType::MsgAppendResponse if !self.0.get_reject() => {

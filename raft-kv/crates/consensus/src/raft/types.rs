@@ -12,7 +12,7 @@ use raft_kv_types::{
 
 use super::PeerMessage;
 
-/// What a core starts from, besides its log.
+/// The options and initial state of a core, apart from its log.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
     /// This member's ID; not 0.
@@ -205,7 +205,7 @@ pub struct RaftStatus {
     pub progress: BTreeMap<NodeId, FollowerProgress>,
 }
 
-/// What a leader knows about another member.
+/// The leader's record of another member's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FollowerProgress {
     /// The member has everything up to here on disk.

@@ -2,8 +2,8 @@
 //!
 //! raft-rs trusts its peers. For example, it panics on a commit index beyond its log, on a term of
 //! 0, and on a snapshot with an invalid configuration. Because a faulty peer must never be able to
-//! stop another member, every message is validated here first, and each rule names the failure that
-//! it prevents. Every message from a correct member must pass.
+//! stop another member, every message is validated here first. A message between two correct
+//! members is never reported as a fault, although it may be dropped if it arrives at the wrong time.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
@@ -74,7 +74,7 @@ impl MessageRejection {
     }
 }
 
-/// What the rules need to know about this member.
+/// The state of this member, against which messages are validated.
 pub(super) struct ValidationContext<'a> {
     pub(super) id: NodeId,
     pub(super) term: Term,
@@ -96,21 +96,21 @@ pub(super) struct ValidationContext<'a> {
 pub(super) fn validate(
     sender: NodeId,
     message: &Message,
-    view: &ValidationContext<'_>,
+    context: &ValidationContext<'_>,
 ) -> Result<(), MessageRejection> {
-    check_addressing(sender, message, view)?;
+    check_addressing(sender, message, context)?;
     check_fields(message)?;
     match message.get_msg_type() {
-        MessageType::MsgAppend => append(message, view),
-        MessageType::MsgHeartbeat => heartbeat(message, view),
-        MessageType::MsgSnapshot => snapshot(message, view),
-        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => vote(message),
+        MessageType::MsgAppend => check_append(message, context),
+        MessageType::MsgHeartbeat => check_heartbeat(message, context),
+        MessageType::MsgSnapshot => check_snapshot(message, context),
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => check_vote(message),
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
-            vote_response(message, view)
+            check_vote_response(message, context)
         }
-        MessageType::MsgAppendResponse => append_response(message, view),
-        MessageType::MsgHeartbeatResponse => member(message, view),
-        MessageType::MsgTimeoutNow => timeout_now(message, view),
+        MessageType::MsgAppendResponse => check_append_response(message, context),
+        MessageType::MsgHeartbeatResponse => check_sender_is_member(message, context),
+        MessageType::MsgTimeoutNow => check_timeout_now(message, context),
         _ => Err(MessageRejection::NotForPeers),
     }
 }
@@ -122,13 +122,13 @@ fn ensure(holds: bool, otherwise: MessageRejection) -> Result<(), MessageRejecti
 fn check_addressing(
     sender: NodeId,
     message: &Message,
-    view: &ValidationContext<'_>,
+    context: &ValidationContext<'_>,
 ) -> Result<(), MessageRejection> {
     ensure(
-        sender.0 != 0 && sender != view.id && message.get_from() == sender.0,
+        sender.0 != 0 && sender != context.id && message.get_from() == sender.0,
         MessageRejection::FalseSender,
     )?;
-    ensure(message.get_to() == view.id.0, MessageRejection::WrongReceiver)?;
+    ensure(message.get_to() == context.id.0, MessageRejection::WrongReceiver)?;
 
     // raft-rs treats a message with term 0 as a local one. It also increments terms and indexes
     // without checking for overflow.
@@ -177,13 +177,19 @@ fn is_log_position(index: Index, term: Term) -> bool {
 }
 
 /// Checks a message that only a leader sends. A term has at most one leader.
-fn from_leader(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    let same_term = message.get_term() == view.term;
-    let other_leads = view.leader != 0 && view.leader != message.get_from();
+fn check_single_leader(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
+    let same_term = message.get_term() == context.term;
+    let other_leads = context.leader != 0 && context.leader != message.get_from();
     ensure(!(same_term && other_leads), MessageRejection::SecondLeader)
 }
 
-fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+fn check_append(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
     let index = message.get_index();
     let log_term = message.get_log_term();
     ensure(
@@ -211,21 +217,23 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
         }
     }
 
-    from_leader(message, view)?;
+    check_single_leader(message, context)?;
 
     // A member without a configuration must not append entries, because a later promotion among
     // them would make it a majority on its own. It gets its first configuration from a snapshot. An
     // append that does not match its empty log is let through, so that the rejection tells the
     // leader its position.
-    ensure(!view.unconfigured || index > view.last_index, MessageRejection::NotNow)?;
+    if context.unconfigured {
+        ensure(index > context.last_index, MessageRejection::NotNow)?;
+    }
 
     // A committed entry must not be contradicted.
-    if message.get_term() >= view.term {
+    if message.get_term() >= context.term {
         for raw in message.get_entries() {
-            if raw.get_index() > view.committed {
+            if raw.get_index() > context.committed {
                 break;
             }
-            let stored_term = (view.term_at)(raw.get_index());
+            let stored_term = (context.term_at)(raw.get_index());
             let agrees = stored_term.is_none_or(|stored_term| stored_term == raw.get_term());
             ensure(agrees, MessageRejection::BadEntries)?;
         }
@@ -233,20 +241,29 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
     Ok(())
 }
 
-fn heartbeat(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+fn check_heartbeat(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
     ensure(
         message.get_index() == 0 && message.get_log_term() == 0,
         MessageRejection::Inconsistent,
     )?;
-    from_leader(message, view)?;
+    check_single_leader(message, context)?;
 
     // A leader never sends a commit index above what this member has acknowledged. raft-rs panics
     // if the index is beyond its log.
-    let is_current = message.get_term() >= view.term;
-    ensure(!is_current || message.get_commit() <= view.last_index, MessageRejection::BeyondLog)
+    let is_current = message.get_term() >= context.term;
+    if is_current {
+        ensure(message.get_commit() <= context.last_index, MessageRejection::BeyondLog)?;
+    }
+    Ok(())
 }
 
-fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+fn check_snapshot(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
     let raw = message.get_snapshot();
     let index = raw.get_metadata().get_index();
     let term = raw.get_metadata().get_term();
@@ -263,12 +280,12 @@ fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), Messa
 
     // raft-rs panics on an invalid configuration, and assumes that this member is part of it.
     let conf = conf_from_raft(raw.get_metadata().get_conf_state());
-    ensure(is_sound(&conf) && is_in(&conf, view.id), MessageRejection::BadSnapshot)?;
-    from_leader(message, view)?;
+    ensure(is_sound(&conf) && is_in(&conf, context.id), MessageRejection::BadSnapshot)?;
+    check_single_leader(message, context)?;
 
     // A committed entry must not be contradicted.
     let contradicts =
-        index <= view.committed && (view.term_at)(index).is_some_and(|known| known != term);
+        index <= context.committed && (context.term_at)(index).is_some_and(|known| known != term);
     ensure(!contradicts, MessageRejection::BadSnapshot)
 }
 
@@ -283,7 +300,7 @@ pub(super) fn is_sound(conf: &ConfState) -> bool {
         && conf.learners.iter().all(|id| !conf.votes(*id))
 }
 
-fn vote(message: &Message) -> Result<(), MessageRejection> {
+fn check_vote(message: &Message) -> Result<(), MessageRejection> {
     let index = message.get_index();
     let log_term = message.get_log_term();
     let commit = message.get_commit();
@@ -299,8 +316,11 @@ fn vote(message: &Message) -> Result<(), MessageRejection> {
     ensure(is_possible, MessageRejection::Inconsistent)
 }
 
-fn vote_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    member(message, view)?;
+fn check_vote_response(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
+    check_sender_is_member(message, context)?;
     let is_possible = is_log_position(message.get_commit(), message.get_commit_term())
         && message.get_commit_term() <= message.get_term()
         && message.get_index() == 0
@@ -309,32 +329,42 @@ fn vote_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), 
 
     // raft-rs asserts that a new leader's whole log is on disk. This member requests votes only
     // when that is the case, so no correct member can grant one earlier.
-    ensure(message.get_reject() || !view.unpersisted, MessageRejection::NotNow)
+    let is_granted = !message.get_reject();
+    ensure(!(is_granted && context.unpersisted), MessageRejection::NotNow)
 }
 
-fn append_response(
+fn check_append_response(
     message: &Message,
-    view: &ValidationContext<'_>,
+    context: &ValidationContext<'_>,
 ) -> Result<(), MessageRejection> {
-    member(message, view)?;
+    check_sender_is_member(message, context)?;
     // The index determines the commit index and the start of the next append, so it must be within
     // the log.
-    let is_used = view.role == StateRole::Leader && message.get_term() == view.term;
-    ensure(!is_used || message.get_index() <= view.last_index, MessageRejection::BeyondLog)
+    let is_used = context.role == StateRole::Leader && message.get_term() == context.term;
+    if is_used {
+        ensure(message.get_index() <= context.last_index, MessageRejection::BeyondLog)?;
+    }
+    Ok(())
 }
 
-fn timeout_now(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+fn check_timeout_now(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
     let empty =
         message.get_index() == 0 && message.get_log_term() == 0 && message.get_commit() == 0;
     ensure(empty && !message.get_reject(), MessageRejection::Inconsistent)?;
 
     // This message starts an election without a pre-vote, so only the current leader may send it.
-    let from_leader = view.role == StateRole::Follower
-        && message.get_term() == view.term
-        && message.get_from() == view.leader;
-    ensure(from_leader && !view.installing && !view.unpersisted, MessageRejection::NotNow)
+    let from_leader = context.role == StateRole::Follower
+        && message.get_term() == context.term
+        && message.get_from() == context.leader;
+    ensure(from_leader && !context.installing && !context.unpersisted, MessageRejection::NotNow)
 }
 
-fn member(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    ensure((view.is_member)(message.get_from()), MessageRejection::NotAMember)
+fn check_sender_is_member(
+    message: &Message,
+    context: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
+    ensure((context.is_member)(message.get_from()), MessageRejection::NotAMember)
 }

@@ -134,7 +134,7 @@ impl DiskMeasurement {
     }
 }
 
-/// What a member tells the voters about its disk.
+/// A member's report to the voters about its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskReport {
     pub(crate) measurement: DiskMeasurement,
@@ -169,7 +169,7 @@ impl DiskReport {
         DiskLimit { growth: until(disk.growth_floor()), deletes, essential }
     }
 
-    /// What the member can spare for the history.
+    /// Returns the disk space that the member can spare for the history.
     pub(crate) fn share(&self) -> DiskShare {
         let DiskMeasurement { reserve, history_share, .. } = self.measurement;
         let pressure = match self.space {

@@ -26,7 +26,7 @@ pub(crate) mod reports;
 pub use measurement::{DiskMeasurement, DiskReport, DiskSpace};
 use raft_kv_store::DiskLimit;
 
-/// What the engine has concluded from the latest measurements.
+/// The engine's conclusions from the latest disk measurements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskOutlook {
     /// The state of this member's disk.

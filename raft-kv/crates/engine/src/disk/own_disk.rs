@@ -135,7 +135,8 @@ impl OwnDisk {
 
     /// While the disk is low: the most bytes that the log should hold for any one purpose.
     pub(crate) fn low_log_bytes(&self) -> Option<u64> {
-        self.measurement.filter(|_| self.is_low()).map(|disk| disk.pause_floor() / 2)
+        let disk = self.measurement?;
+        self.is_low().then(|| disk.pause_floor() / 2)
     }
 
     /// See [`DiskOutlook::spare_bytes`](super::DiskOutlook::spare_bytes).

@@ -14,7 +14,9 @@ fn stalled(size: u64) -> TestCluster {
     cluster
         .ask(leader, Command::LeaseGrant { id: LEASE, ttl: TTL.as_secs() as i64 }.into())
         .unwrap();
-    (1..=size).for_each(|id| cluster.hold_apply(NodeId(id)));
+    for id in 1..=size {
+        cluster.hold_apply(NodeId(id));
+    }
     cluster.request(leader, vec![put("k", 1)]);
     cluster.deliver();
     cluster
@@ -79,7 +81,9 @@ fn a_lease_does_not_expire_while_the_cluster_is_forming() {
 fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
     let mut cluster = stalled(size);
     pause(&mut cluster);
-    (1..=size).for_each(|id| cluster.resume_apply(NodeId(id)));
+    for id in 1..=size {
+        cluster.resume_apply(NodeId(id));
+    }
     cluster.tick();
     let survived = cluster.ask(NodeId(1), RENEWAL).is_ok();
     cluster.run_for(TTL + 2 * limits::TICK);

@@ -33,7 +33,9 @@ fn with_slow_disks() -> (u64, usize) {
 
     let mut succeeded = 0;
     for _ in 0..10 {
-        VOTERS.into_iter().for_each(|id| cluster.sync_once(id));
+        for id in VOTERS {
+            cluster.sync_once(id);
+        }
         cluster.request(at, vec![put("k", 1)]);
         cluster.run_for(SECOND);
         let before = cluster.successes(at);
@@ -42,7 +44,9 @@ fn with_slow_disks() -> (u64, usize) {
         succeeded += cluster.successes(at) - before;
     }
 
-    VOTERS.into_iter().for_each(|id| cluster.sync_once(id));
+    for id in VOTERS {
+        cluster.sync_once(id);
+    }
     cluster.deliver();
     (cluster.term() - term, succeeded + cluster.revision(at) as usize - 1)
 }
@@ -81,11 +85,15 @@ fn a_stalled_leader_hands_over() {
 fn a_stalled_leader_stays_if_the_others_do_no_better() {
     let (mut cluster, leader, _) = three_voters();
     let term = cluster.term();
-    VOTERS.into_iter().for_each(|id| cluster.hold_apply(id));
+    for id in VOTERS {
+        cluster.hold_apply(id);
+    }
     cluster.request(leader, vec![put("k", 1)]);
     cluster.run_for(10 * SECOND);
     // The followers are done a moment earlier.
-    VOTERS.into_iter().filter(|id| *id != leader).for_each(|id| cluster.resume_apply(id));
+    for id in VOTERS.into_iter().filter(|id| *id != leader) {
+        cluster.resume_apply(id);
+    }
     cluster.run_for(SECOND / 2);
     assert_eq!(cluster.term(), term);
 }
@@ -95,7 +103,9 @@ fn the_leader_and_the_leases_stay_while_the_client_threads_of_all_members_hang()
     let (mut cluster, leader, _) = three_voters();
     cluster.ask(leader, Command::LeaseGrant { id: 1, ttl: 2 }.into()).unwrap();
     let term = cluster.term();
-    VOTERS.into_iter().for_each(|id| HANG_CLIENTS(&mut cluster, id));
+    for id in VOTERS {
+        HANG_CLIENTS(&mut cluster, id);
+    }
     cluster.run_for(5 * SECOND);
     assert_eq!(cluster.term(), term);
     cluster.ask(leader, NodeRequest::Lease { id: 1, renew: true }).unwrap();
@@ -136,7 +146,9 @@ fn a_learner_gets_no_vote_while_it_lacks_entries_from_an_election_timeout_ago() 
     // The learner misses a single entry, which could be large and take long on a slow link.
     cluster.request(leader, vec![put("k", 1)]);
     let run_without_entries = |cluster: &mut TestCluster| {
-        (0..2 * limits::ELECTION_TICKS).for_each(|_| cluster.tick_without(learner));
+        for _ in 0..2 * limits::ELECTION_TICKS {
+            cluster.tick_without(learner);
+        }
     };
     run_without_entries(&mut cluster);
 
@@ -399,7 +411,9 @@ fn the_apply_queue_is_bounded() {
 #[test]
 fn requests_wait_while_the_apply_queue_is_full() {
     let (mut cluster, leader, follower) = three_voters();
-    VOTERS.into_iter().for_each(|id| cluster.hold_apply(id));
+    for id in VOTERS {
+        cluster.hold_apply(id);
+    }
     cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
     cluster.deliver();
     let backlog = cluster.backlog(leader);
@@ -411,7 +425,9 @@ fn requests_wait_while_the_apply_queue_is_full() {
     let frame = PeerFrame::AnnounceIncarnation { incarnation, end: None };
     cluster.process(leader, vec![EngineInput::Frames(vec![(follower, frame)])]);
     assert_eq!(cluster.backlog(leader), backlog + 1, "the record of an incarnation does not wait");
-    VOTERS.into_iter().for_each(|id| cluster.resume_apply(id));
+    for id in VOTERS {
+        cluster.resume_apply(id);
+    }
     for (at, tickets) in waiting {
         assert!(tickets.into_iter().all(|ticket| cluster.wait_for(at, ticket).is_ok()));
     }

@@ -11,8 +11,8 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::error::StorageFailure;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, VERSION,
-    about, checksum, digest_of,
+    CONTENT, END, FileHeader, FileTrailer, LZ4, MAGIC, MAX_FILE_HEADER_BYTES, MAX_PART_BYTES,
+    PART_HEADER_BYTES, PLAIN, TAG_BYTES, VERSION, associated_data, checksum, digest_of,
 };
 use crate::messages::BackupInfo;
 
@@ -90,7 +90,7 @@ pub struct BackupReader<R: Read> {
     encrypted: bool,
     cipher: Option<BackupCipher>,
     /// The digest of the file header, to which each encrypted part is bound.
-    head: Vec<u8>,
+    header_digest: Vec<u8>,
     /// The running digest of the header and the content.
     digest: Context,
     /// The number of the next part.
@@ -127,12 +127,12 @@ impl<R: Read> BackupReader<R> {
         }
 
         let len = word(12) as usize;
-        if len > MAX_HEAD {
+        if len > MAX_FILE_HEADER_BYTES {
             return Err(FormatError::damaged(12, "its header is too long"));
         }
-        let mut head = vec![0; len];
-        source.exact(&mut head, "its header")?;
-        let raw = [&start[..], &head].concat();
+        let mut header = vec![0; len];
+        source.exact(&mut header, "its header")?;
+        let raw = [&start[..], &header].concat();
 
         if source.word("its header")? != crc32c::crc32c(&raw) {
             return Err(FormatError::damaged(0, "the checksum of its header is wrong"));
@@ -147,7 +147,7 @@ impl<R: Read> BackupReader<R> {
         }
 
         let FileHeader { info, salt, check } =
-            FileHeader::from_bytes(head.into()).map_err(|error| {
+            FileHeader::from_bytes(header.into()).map_err(|error| {
                 FormatError::damaged(16, format!("its header can't be decoded: {}", error.what))
             })?;
 
@@ -173,7 +173,7 @@ impl<R: Read> BackupReader<R> {
             info,
             encrypted,
             cipher,
-            head: digest_of(&raw),
+            header_digest: digest_of(&raw),
             digest,
             number: 0,
             content: 0,
@@ -203,22 +203,22 @@ impl<R: Read> BackupReader<R> {
         let start = self.source.offset;
         let damaged = |why: &str| FormatError::damaged(start, why);
 
-        let mut frame = [0; FRAME];
-        self.source.exact(&mut frame, "the header of a part")?;
-        let (frame, sum) = frame.split_at(FRAME - 4);
+        let mut part_header = [0; PART_HEADER_BYTES];
+        self.source.exact(&mut part_header, "the header of a part")?;
+        let (part_header, sum) = part_header.split_at(PART_HEADER_BYTES - 4);
 
         let word = |at: usize| {
-            u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize
+            u32::from_le_bytes(part_header[at..at + 4].try_into().expect("four bytes")) as usize
         };
-        let stored = word(0);
-        let plain = word(4);
-        let kind = frame[8];
-        let form = frame[9];
-        if stored > PART + TAG || plain > PART {
+        let stored_len = word(0);
+        let plain_len = word(4);
+        let kind = part_header[8];
+        let encoding = part_header[9];
+        if stored_len > MAX_PART_BYTES + TAG_BYTES || plain_len > MAX_PART_BYTES {
             return Err(damaged("a part is too long"));
         }
 
-        let mut body = vec![0; stored];
+        let mut body = vec![0; stored_len];
         // If the file ends too soon, the length in the part's header may be what is damaged, so
         // report the header's offset.
         self.source.exact(&mut body, "a part").map_err(|fault| match fault {
@@ -226,31 +226,35 @@ impl<R: Read> BackupReader<R> {
             other => other,
         })?;
 
-        if checksum(self.number, frame, &body).to_le_bytes() != *sum {
+        if checksum(self.number, part_header, &body).to_le_bytes() != *sum {
             return Err(damaged("the checksum of a part is wrong"));
         }
 
         if let Some(cipher) = &self.cipher
-            && !cipher.open(self.number, &about(&self.head, self.number, frame), &mut body)
+            && !cipher.open(
+                self.number,
+                &associated_data(&self.header_digest, self.number, part_header),
+                &mut body,
+            )
         {
             return Err(damaged("a part can't be decrypted: it was changed"));
         }
 
-        let body = match form {
+        let body = match encoding {
             PLAIN => body,
-            LZ4 => lz4_flex::block::decompress(&body, plain)
+            LZ4 => lz4_flex::block::decompress(&body, plain_len)
                 .map_err(|_| damaged("a part can't be decompressed"))?,
             _ => return Err(damaged("a part has an unknown format")),
         };
-        if body.len() != plain {
+        if body.len() != plain_len {
             return Err(damaged("a part has the wrong length"));
         }
 
         match kind {
-            CONTENT if plain > 0 => {
+            CONTENT if plain_len > 0 => {
                 self.number += 1;
                 self.digest.update(&body);
-                self.content += plain as u64;
+                self.content += plain_len as u64;
                 self.part = body;
                 self.at = 0;
                 Ok(())

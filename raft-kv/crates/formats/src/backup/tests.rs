@@ -49,7 +49,9 @@ fn content(len: usize) -> Vec<u8> {
 #[test]
 fn files_round_trip() {
     let key = BackupKey::generate();
-    for len in [0, 1, 511, PART - 1, PART, PART + 1, 3 * PART + 17] {
+    for len in
+        [0, 1, 511, MAX_PART_BYTES - 1, MAX_PART_BYTES, MAX_PART_BYTES + 1, 3 * MAX_PART_BYTES + 17]
+    {
         let content = content(len);
         for key in [None, Some(&key)] {
             let mut file = written(&content, key);
@@ -58,8 +60,8 @@ fn files_round_trip() {
             assert!(matches!(read(&file, key), Err(FormatError::Damaged { .. })));
         }
     }
-    let small = written(&vec![7; 2 * PART], None);
-    assert!(small.len() < PART / 10, "{}", small.len());
+    let small = written(&vec![7; 2 * MAX_PART_BYTES], None);
+    assert!(small.len() < MAX_PART_BYTES / 10, "{}", small.len());
 }
 
 #[test]
@@ -83,13 +85,14 @@ fn encrypted_files_need_their_key() {
 #[test]
 fn parts_of_encrypted_files_cannot_be_rearranged() {
     let key = BackupKey::generate();
-    let file = written(&content(3 * PART), Some(&key));
+    let file = written(&content(3 * MAX_PART_BYTES), Some(&key));
 
     let head = 16 + u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize + 4;
     let mut parts = Vec::new();
     let mut at = head;
     while parts.len() < 4 {
-        let len = FRAME + u32::from_le_bytes(file[at..at + 4].try_into().unwrap()) as usize;
+        let len =
+            PART_HEADER_BYTES + u32::from_le_bytes(file[at..at + 4].try_into().unwrap()) as usize;
         parts.push(file[at..at + len].to_vec());
         at += len;
     }
@@ -98,8 +101,8 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
         let mut forged = file[..head].to_vec();
         for (number, part) in (0u64..).zip(order) {
             let mut part = parts[*part].clone();
-            let sum = checksum(number, &part[..FRAME - 4], &part[FRAME..]);
-            part[FRAME - 4..FRAME].copy_from_slice(&sum.to_le_bytes());
+            let sum = checksum(number, &part[..PART_HEADER_BYTES - 4], &part[PART_HEADER_BYTES..]);
+            part[PART_HEADER_BYTES - 4..PART_HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
             forged.extend(part);
         }
         forged
@@ -141,13 +144,13 @@ proptest! {
         // Random parts after an intact header.
         let mut file = written(b"", None);
         file.truncate(20 + u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize);
-        file.extend(frame_of(len as usize, len as usize, CONTENT, LZ4));
+        file.extend(encode_part_header(len as usize, len as usize, CONTENT, LZ4));
         file.extend(&parts);
         prop_assert!(read(&file, None).is_err());
     }
 
     #[test]
-    fn changed_and_truncated_files_are_rejected(at: prop::sample::Index, bit in 0..8u8, len in 0..2 * PART, has_key: bool) {
+    fn changed_and_truncated_files_are_rejected(at: prop::sample::Index, bit in 0..8u8, len in 0..2 * MAX_PART_BYTES, has_key: bool) {
         let key = BackupKey::generate();
         let key = has_key.then_some(&key);
         let content = content(len);
@@ -159,7 +162,7 @@ proptest! {
         prop_assert!(read(&file[..at], key).is_err(), "cut at {at}");
         if let Err(FormatError::Damaged { offset, .. }) = read(&bent, key) {
             // The reported offset is in the damaged part.
-            prop_assert!(offset <= at as u64 && at as u64 - offset <= (PART + TAG + FRAME) as u64, "{offset} for {at}");
+            prop_assert!(offset <= at as u64 && at as u64 - offset <= (MAX_PART_BYTES + TAG_BYTES + PART_HEADER_BYTES) as u64, "{offset} for {at}");
         }
     }
 }

@@ -9,8 +9,8 @@ use raft_kv_types::codec::Wire;
 use rand::RngCore;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, about, checksum,
-    digest_of, frame_of, head_bytes,
+    CONTENT, END, FileHeader, FileTrailer, LZ4, MAX_PART_BYTES, PART_HEADER_BYTES, PLAIN,
+    TAG_BYTES, associated_data, checksum, digest_of, encode_file_header, encode_part_header,
 };
 use crate::messages::BackupInfo;
 
@@ -21,7 +21,7 @@ pub struct BackupWriter<W: Write> {
     number: u64,
     cipher: Option<BackupCipher>,
     /// The digest of the file header.
-    head: Vec<u8>,
+    header_digest: Vec<u8>,
     digest: Context,
     content: u64,
     written: u64,
@@ -30,61 +30,65 @@ pub struct BackupWriter<W: Write> {
 impl<W: Write> BackupWriter<W> {
     /// Writes the header to `out`. With a `key`, the content is encrypted.
     pub fn new(mut out: W, info: &BackupInfo, key: Option<&BackupKey>) -> io::Result<Self> {
-        let mut head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
+        let mut header = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
         let cipher = key.map(|key| {
             let mut salt = [0; BACKUP_SALT_BYTES];
             rand::rng().fill_bytes(&mut salt);
             let cipher = key.cipher(&salt);
-            head.salt = Bytes::copy_from_slice(&salt);
-            head.check = Bytes::copy_from_slice(&cipher.check());
+            header.salt = Bytes::copy_from_slice(&salt);
+            header.check = Bytes::copy_from_slice(&cipher.check());
             cipher
         });
 
-        let head = head_bytes(&head);
-        out.write_all(&head)?;
+        let header = encode_file_header(&header);
+        out.write_all(&header)?;
         let mut digest = Context::new(&SHA256);
-        digest.update(&head);
+        digest.update(&header);
 
         Ok(Self {
             out,
-            part: Vec::with_capacity(PART),
+            part: Vec::with_capacity(MAX_PART_BYTES),
             number: 0,
             cipher,
-            head: digest_of(&head),
+            header_digest: digest_of(&header),
             digest,
             content: 0,
-            written: head.len() as u64,
+            written: header.len() as u64,
         })
     }
 
     /// Compresses, encrypts and writes one part.
     fn put(&mut self, kind: u8, plain: &[u8]) -> io::Result<()> {
-        let mut form = PLAIN;
+        let mut encoding = PLAIN;
         let mut body = Vec::new();
         if kind == CONTENT {
             body = lz4_flex::block::compress(plain);
-            form = LZ4;
+            encoding = LZ4;
         }
 
         // Store the content as it is if compression does not make it smaller.
-        if form == PLAIN || body.len() >= plain.len() {
+        if encoding == PLAIN || body.len() >= plain.len() {
             body.clear();
             body.extend_from_slice(plain);
-            form = PLAIN;
+            encoding = PLAIN;
         }
 
-        let stored = body.len() + if self.cipher.is_some() { TAG } else { 0 };
-        let frame = frame_of(stored, plain.len(), kind, form);
+        let stored_len = body.len() + if self.cipher.is_some() { TAG_BYTES } else { 0 };
+        let part_header = encode_part_header(stored_len, plain.len(), kind, encoding);
         if let Some(cipher) = &self.cipher {
-            cipher.seal(self.number, &about(&self.head, self.number, &frame), &mut body);
+            cipher.seal(
+                self.number,
+                &associated_data(&self.header_digest, self.number, &part_header),
+                &mut body,
+            );
         }
 
-        let sum = checksum(self.number, &frame, &body);
-        self.out.write_all(&frame)?;
+        let sum = checksum(self.number, &part_header, &body);
+        self.out.write_all(&part_header)?;
         self.out.write_all(&sum.to_le_bytes())?;
         self.out.write_all(&body)?;
         self.number += 1;
-        self.written += (FRAME + body.len()) as u64;
+        self.written += (PART_HEADER_BYTES + body.len()) as u64;
         Ok(())
     }
 
@@ -118,9 +122,9 @@ impl<W: Write> BackupWriter<W> {
 
 impl<W: Write> Write for BackupWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = bytes.len().min(PART - self.part.len());
+        let len = bytes.len().min(MAX_PART_BYTES - self.part.len());
         self.part.extend_from_slice(&bytes[..len]);
-        if self.part.len() == PART {
+        if self.part.len() == MAX_PART_BYTES {
             self.put_part()?;
         }
         Ok(len)

@@ -4,7 +4,7 @@ use raft_kv_store::auth::AccessRequest;
 use raft_kv_types::Role;
 use tracing::Level;
 
-/// What a request does to the cluster.
+/// The effect of a request on the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// The request changes nothing.

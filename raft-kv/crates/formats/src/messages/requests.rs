@@ -51,7 +51,7 @@ macro_rules! requests {
         wire_enum!(Request { $($tag => $name $(($item))? $({ $($field),* })?),* });
 
         impl Request {
-            /// What the request does, who may send it, and where it is served.
+            /// Returns the request's effect, who may send it, and where it is served.
             #[allow(unused_variables, reason = "most policies do not depend on the fields")]
             pub fn policy(&self) -> RequestPolicy<'_> {
                 match self {
@@ -206,7 +206,7 @@ requests! {
     40 => Tree(request: TreeRequest) -> TreePage = read(Open, Served);
     /// A page of the differences between two moments. The handler checks their range.
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
-    /// What an undo would do. The handler checks the permissions that the undo needs.
+    /// Previews an undo. The handler checks the permissions that the undo needs.
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
     /// Whether a rollback would be accepted. The handler checks the permissions that the rollback
     /// needs.

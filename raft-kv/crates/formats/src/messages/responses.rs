@@ -26,7 +26,8 @@ pub trait FromResponse: Sized {
     fn from_response(response: Response) -> Result<Self, Box<Response>>;
 }
 
-/// Implements [`FromResponse`] from rows of the form `type: pattern => value;`.
+/// Implements [`FromResponse`] from rows of the form `type: pattern => value;`. For example, the row
+/// `Usage: Response::Usage(usage) => usage;` lets a caller that expects a `Usage` extract it.
 macro_rules! contents {
     ($($type:ty: $pattern:pat => $value:expr;)*) => {$(
         impl FromResponse for $type {
@@ -38,7 +39,8 @@ macro_rules! contents {
 }
 
 /// Defines [`Response`], its encoding, and [`FromResponse`] for the variants with one unnamed
-/// field.
+/// field. Each row has the form `tag => Variant(name: Type)`, where the tag identifies the variant on
+/// the wire and must never be reused.
 macro_rules! responses {
     ($(
         $(#[$doc:meta])*
@@ -157,7 +159,8 @@ pub enum BackupPart {
 }
 wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
 
-/// What an incremental backup holds besides the events of keys.
+/// The records that an incremental backup contains in addition to key events, such as changes to
+/// leases and users.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ArchivedRecords {
     /// The records.
@@ -166,7 +169,7 @@ pub struct ArchivedRecords {
     pub keys: Option<SealingKeys>,
     /// The member's clock, in milliseconds since 1970.
     pub time: i64,
-    /// The content of that state that needs these keys.
+    /// Counts the content that cannot be restored without these keys.
     pub needs_key: KeyedContent,
     /// The root that was active when the records were read, or shortly before.
     pub root: raft_kv_types::RootDigest,
@@ -184,7 +187,7 @@ pub struct KeyedContent {
 wire_struct!(KeyedContent { secrets, passwords });
 
 impl KeyedContent {
-    /// Whether there is nothing of either kind.
+    /// Whether there are neither secrets nor passwords.
     pub fn is_empty(self) -> bool {
         self == Self::default()
     }

@@ -215,7 +215,7 @@ fn a_chain_with_a_revoked_key_is_rejected() {
     // Certificates issued by the old root itself remain valid.
     let leaf = leaf(&old, Role::Manager);
     let own: Vec<Vec<u8>> =
-        std::iter::once(leaf).chain(old.authority.via.iter().map(|it| it.to_vec())).collect();
+        std::iter::once(leaf).chain(old.authority.via.iter().map(|der| der.to_vec())).collect();
     check_chain(&after_abort, &own, true).unwrap();
 }
 

@@ -85,9 +85,12 @@ impl Follower {
                     "the revision never goes back"
                 );
                 self.last_revision = step.revision;
-                let objects = step.objects.into_iter().map(|it| (it.key.id, (it.version, None)));
-                let tasks =
-                    step.tasks.into_iter().map(|it| (it.id, (it.version, Some(it.status.state))));
+                let objects =
+                    step.objects.into_iter().map(|object| (object.key.id, (object.version, None)));
+                let tasks = step
+                    .tasks
+                    .into_iter()
+                    .map(|task| (task.id, (task.version, Some(task.status.state))));
                 self.known.extend(objects.chain(tasks));
                 let gone: BTreeSet<String> = step
                     .removed_objects
@@ -182,7 +185,7 @@ fn check(steps: &[Step]) -> bool {
             .collect();
         let kept = orch.objects("service", ObjectBy::All, Page::all()).await.unwrap().items;
         let stored_objects: BTreeMap<_, _> =
-            kept.into_iter().map(|it| (it.key.id, (it.version, None))).collect();
+            kept.into_iter().map(|object| (object.key.id, (object.version, None))).collect();
         tasks.known == stored && objects.known == stored_objects
     })
 }

@@ -86,8 +86,8 @@ pub struct Controller<S, C> {
     status: Arc<Mutex<ControllerStatus>>,
 }
 
-/// What a [`Controller`] works with: the cached state, and all methods of a fenced
-/// [`Orchestrator`].
+/// The handle through which a [`Controller`] reads the cached state and calls the methods of a
+/// fenced [`Orchestrator`].
 #[derive(Clone, Debug)]
 pub struct Leader<S, C> {
     orchestrator: Orchestrator<S, C>,
@@ -395,7 +395,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     Err(error) => {
                         // The call may have written the object.
                         let last_commit = orchestrator.commits.last_revision();
-                        let written = object.map(|it| it.version).filter(|it| *it <= last_commit);
+                        let written = object
+                            .map(|object| object.version)
+                            .filter(|version| *version <= last_commit);
                         let version = written.or(version_before);
                         self.note_failure(&mut queue, reporter, &key, object, version, &error);
                     }
@@ -490,8 +492,11 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     fn all_keys(&self, state: &CachedState) -> BTreeSet<String> {
         let objects =
             self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
-        let services = state.tasks.services().filter(|_| self.follows_tasks);
-        objects.chain(services).cloned().collect()
+        if self.follows_tasks {
+            objects.chain(state.tasks.services()).cloned().collect()
+        } else {
+            objects.cloned().collect()
+        }
     }
 
     fn object_of<'a>(&self, key: &str, state: &'a CachedState) -> Option<&'a Object> {

@@ -9,7 +9,7 @@ use raft_kv_types::histogram::Histogram;
 /// A key counts as failing after this many failures in a row, which take 3 seconds.
 const LASTING_FAILURES: u32 = 6;
 
-/// What a [`Controller`](crate::Controller) has measured on this member.
+/// The measurements of a [`Controller`](crate::Controller) on this member.
 #[derive(Clone, Debug, Default)]
 pub struct ControllerStatus {
     /// The name of the controller.

@@ -28,7 +28,7 @@ use crate::{Claim, Orchestrator, WorkerState, layout};
 
 /// Maximum number of sessions that collect and read their changes at once.
 const MAX_UPDATES: usize = 16;
-/// What the records of a claimed task cost in the [`WriteLimiter`].
+/// The cost that the [`WriteLimiter`] charges for the records of a claimed task.
 const CLAIM_COST: usize = 256;
 
 /// The worker sessions of one member. Clones share them.
@@ -249,7 +249,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                     let revision = event.kv.mod_revision;
                     let change =
                         |id| TaskChange { id, revision, exists: event.kind == EventKind::Put };
-                    of_tasks.push((node, layout::last_part(key).filter(|_| is_whole).map(change)));
+                    let id = if is_whole { layout::last_part(key) } else { None };
+                    of_tasks.push((node, id.map(change)));
                 } else if let Some(object) = layout::object_key_of(key) {
                     self.0.registry.object_changed(&object);
                 } else {

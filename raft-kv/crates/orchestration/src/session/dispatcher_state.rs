@@ -19,8 +19,8 @@ use crate::limits::{MEMBER_LEASE_HEARTBEATS, MISSED_HEARTBEATS};
 use crate::store::{Clock, KeyValueStore};
 use crate::{AlertKind, Alerts, Orchestrator, fence, layout};
 
-/// What the record of a new session costs in the [`WriteLimiter`]. This is much more than its size,
-/// because each record creates a revision that all members receive.
+/// The cost that the [`WriteLimiter`] charges for the record of a new session. This is much more
+/// than its size, because each record creates a revision that all members receive.
 pub(super) const SESSION_COST: usize = 64 * 1024;
 
 /// Silence is counted in ticks, and a record takes time to delete. The record of a dead process can
@@ -35,7 +35,7 @@ pub(super) struct StoredSession {
     record: Option<SessionRecord>,
 }
 
-/// What the sessions of one member share.
+/// The state that the sessions of one member share.
 #[derive(Debug)]
 pub(super) struct DispatcherInner<S, C> {
     pub orchestrator: Orchestrator<S, C>,
@@ -66,7 +66,7 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
 
         // A record from a backup says nothing about the process that is running now.
         let is_current = kv.mod_revision > self.last_restore().await?;
-        let record = SessionRecord::of(kv).filter(|_| is_current);
+        let record = if is_current { SessionRecord::of(kv) } else { None };
         Ok(StoredSession { revision: kv.mod_revision, record })
     }
 

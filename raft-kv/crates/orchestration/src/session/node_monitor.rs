@@ -28,7 +28,7 @@ use crate::workers::MAX_STATE_CHANGES;
 use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of tasks in one read.
-const PAGE: usize = 500;
+const TASKS_PER_PAGE: usize = 500;
 /// For this many session timeouts, a new monitor gives up no tasks. The stored time at which a
 /// worker went down may predate an outage or a restore, during which the worker could not connect.
 const RECONNECT_TIMEOUTS: u32 = 2;
@@ -100,7 +100,7 @@ struct StoredWorker {
     is_orphaned: bool,
 }
 
-/// What the monitor waits for.
+/// The sources of events that the monitor waits for.
 struct Sources<S: KeyValueStore> {
     sessions: S::Watch,
     workers: S::Watch,
@@ -283,8 +283,10 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             // back, the last workers to reconnect also have their whole time.
             let now = self.age_rounded_up();
             let unexpected =
-                self.workers.values_mut().filter(|it| !it.record.is_silence_expected());
-            unexpected.for_each(|worker| worker.silent_from = now);
+                self.workers.values_mut().filter(|worker| !worker.record.is_silence_expected());
+            for worker in unexpected {
+                worker.silent_from = now;
+            }
         }
 
         // An election also renews the lease of a lost member. Until that ends, its workers count as
@@ -369,7 +371,7 @@ async fn orphan_tasks_of<S: KeyValueStore, C: Clock>(
     worker: NodeId,
     now: SystemTime,
 ) -> Result<(), Error> {
-    let mut page = Page::first(PAGE);
+    let mut page = Page::first(TASKS_PER_PAGE);
     loop {
         let listed = orchestrator.tasks(TaskBy::Worker(worker), page).await?;
         for task in listed.items.iter().filter(|task| !task.status.state.is_final()) {
@@ -377,7 +379,7 @@ async fn orphan_tasks_of<S: KeyValueStore, C: Clock>(
         }
 
         let Some(next) = listed.next else { return Ok(()) };
-        page = Page { after: Some(next), limit: PAGE };
+        page = Page { after: Some(next), limit: TASKS_PER_PAGE };
     }
 }
 

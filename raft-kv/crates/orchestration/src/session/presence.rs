@@ -127,7 +127,10 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     /// Whether the worker is present with the record of `revision`.
     pub fn has(&self, node: NodeId, revision: Revision) -> bool {
         let state = self.state.lock();
-        state.workers.get(&node).is_some_and(|it| it.is_present() && it.written == revision)
+        state
+            .workers
+            .get(&node)
+            .is_some_and(|worker| worker.is_present() && worker.written == revision)
     }
 
     /// Writes `record` for the worker, replacing the record from the revision `replaced`, which is
@@ -187,7 +190,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     pub fn recorded(&self, node: NodeId, lease: LeaseId, revision: Revision) {
         let state = &mut *self.state.lock();
         // A lease that has ended takes its records with it.
-        let Some((&slowdown, _)) = state.leases.iter().find(|(_, it)| it.id == lease) else {
+        let Some((&slowdown, _)) = state.leases.iter().find(|(_, candidate)| candidate.id == lease)
+        else {
             return;
         };
 

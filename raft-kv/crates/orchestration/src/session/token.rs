@@ -20,11 +20,11 @@ pub struct SyncPosition {
     pub seen: Revision,
 }
 
-const PLAIN: usize = 16;
-const TAG: usize = 16;
+const PLAINTEXT_BYTES: usize = 16;
+const TAG_BYTES: usize = 16;
 
 /// Length of every token.
-pub const TOKEN_BYTES: usize = NONCE_LEN + PLAIN + TAG;
+pub const TOKEN_BYTES: usize = NONCE_LEN + PLAINTEXT_BYTES + TAG_BYTES;
 
 /// Encrypts and decrypts tokens. All members use the same key.
 pub struct TokenSealer(LessSafeKey);
@@ -49,7 +49,7 @@ impl TokenSealer {
         nonce[..8].copy_from_slice(&random[0].to_le_bytes());
         nonce[8..].copy_from_slice(&random[1].to_le_bytes()[..NONCE_LEN - 8]);
 
-        let mut text = Vec::with_capacity(PLAIN + TAG);
+        let mut text = Vec::with_capacity(PLAINTEXT_BYTES + TAG_BYTES);
         text.extend_from_slice(&position.base.to_le_bytes());
         text.extend_from_slice(&position.seen.to_le_bytes());
 

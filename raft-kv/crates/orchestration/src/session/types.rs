@@ -58,8 +58,8 @@ pub struct AssignedTask {
     pub slot: u64,
     /// Labels, by which managers list the task.
     pub labels: Labels,
-    /// What to run, in the orchestrator's own format. After a restore, the spec of a running task
-    /// can be empty for a while.
+    /// The specification of the task, in the orchestrator's own format. After a restore, the spec
+    /// of a running task can be empty for a while.
     pub spec: Bytes,
     /// The state that the managers want.
     pub desired: TaskState,

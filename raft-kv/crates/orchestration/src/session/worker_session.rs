@@ -19,8 +19,8 @@ use crate::limits::{LOST_NOTICE_HEARTBEATS, MAX_STATUSES_PER_REPORT};
 use crate::store::{Clock, KeyValueStore};
 use crate::{Reported, TaskReport, WorkerDescription, rules};
 
-/// What the stored status of a task costs in the
-/// [`WriteLimiter`](super::write_limiter::WriteLimiter) besides its texts.
+/// The cost that the [`WriteLimiter`](super::write_limiter::WriteLimiter) charges for a task's
+/// stored status, in addition to its texts.
 const STATUS_COST: usize = 128;
 /// How long a session collects changes during its turn. This limits the rate of a member's updates.
 const TURN_TIME: Duration = Duration::from_millis(50);

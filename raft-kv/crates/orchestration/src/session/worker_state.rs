@@ -59,7 +59,7 @@ pub struct StateChanges {
     pub objects: Vec<RequiredObject>,
     /// Removed objects.
     pub removed_objects: Vec<ObjectKey>,
-    /// What the worker has after this update.
+    /// The worker's view after this update.
     pub held: WorkerView,
 }
 

@@ -56,7 +56,9 @@ fn failures_outlast_their_tasks_but_not_their_service() {
     let (_, orch) = orchestrator();
     let service = add_service(&orch, "web", 1);
     let ids = [Failed, Complete, Failed].map(|state| add_task(&orch, "web", 1, 1, state));
-    ids.iter().for_each(|id| run(orch.delete_task(id)).unwrap());
+    for id in ids.iter() {
+        run(orch.delete_task(id)).unwrap();
+    }
     let remaining = || {
         run(orch.forget_failures(&run(orch.counts()).unwrap())).unwrap();
         Vec::from_iter(run(orch.deleted_failures()).unwrap())

@@ -109,8 +109,12 @@ proptest! {
 #[test]
 fn a_new_index_has_the_old_objects_and_names_their_conflicts() {
     let (_, orch) = orchestrator();
-    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
-    (10..80).for_each(|name| run(make(&orch, Call::Write(name, Vec::new()))).unwrap());
+    for name in 0..2 {
+        run(make(&orch, Call::Write(name, vec![3]))).unwrap();
+    }
+    for name in 10..80 {
+        run(make(&orch, Call::Write(name, Vec::new()))).unwrap();
+    }
     run(make(&orch, Call::Write(8, vec![1]))).unwrap();
     run(make(&orch, Call::Write(9, (100..200).collect()))).unwrap();
     run(orch.objects("service", ObjectBy::index("port", 3), Page::all())).unwrap_err();
@@ -138,7 +142,9 @@ fn a_reference_in_a_spec_protects_its_object() {
 #[test]
 fn a_rollback_keeps_a_later_index_and_its_conflicts_are_found() {
     let (_, orch) = orchestrator();
-    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
+    for name in 0..2 {
+        run(make(&orch, Call::Write(name, vec![3]))).unwrap();
+    }
     create_point(&orch);
     run(make(&orch, Call::Write(1, vec![2]))).unwrap();
     run(orch.add_indexes("service", Service::INDEXES)).unwrap();
@@ -156,7 +162,9 @@ fn a_rollback_keeps_a_later_index_and_its_conflicts_are_found() {
 #[test]
 fn an_index_stays_while_there_is_no_space_to_build_it_again() {
     let (world, orch) = orchestrator();
-    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![name.into()]))).unwrap());
+    for name in 0..2 {
+        run(make(&orch, Call::Write(name, vec![name.into()]))).unwrap();
+    }
     create_point(&orch);
     run(orch.add_indexes("service", Service::INDEXES)).unwrap();
     run(make(&orch, Call::Rollback)).unwrap();

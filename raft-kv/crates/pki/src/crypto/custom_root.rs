@@ -43,7 +43,7 @@ const ED25519: &str = "1.3.101.112";
 const CURVES: [&str; 3] = ["1.2.840.10045.3.1.7", "1.3.132.0.34", "1.3.132.0.35"];
 /// The OIDs of the supported critical extensions: basic constraints, key usage and extended key
 /// usage.
-const CRITICAL: [&str; 3] = ["2.5.29.19", "2.5.29.15", "2.5.29.37"];
+const CRITICAL_EXTENSIONS: [&str; 3] = ["2.5.29.19", "2.5.29.15", "2.5.29.37"];
 
 fn reject<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::CertificateRejected { why: why.into() })
@@ -240,10 +240,9 @@ fn authority<'a>(der: &'a [u8], name: &str) -> Result<X509Certificate<'a>, Rejec
         ));
     }
 
-    let unknown = cert
-        .extensions()
-        .iter()
-        .find(|ext| ext.critical && !CRITICAL.contains(&ext.oid.to_id_string().as_str()));
+    let unknown = cert.extensions().iter().find(|ext| {
+        ext.critical && !CRITICAL_EXTENSIONS.contains(&ext.oid.to_id_string().as_str())
+    });
     if let Some(extension) = unknown {
         return reject(format!(
             "{name} has the critical extension {}, which is not supported",
@@ -291,7 +290,9 @@ fn check_strength(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejectio
     }
 
     let parameters = cert.public_key().algorithm.parameters.as_ref();
-    let curve = parameters.and_then(|it| it.as_oid().ok()).map(|curve| curve.to_id_string());
+    let curve = parameters
+        .and_then(|parameters| parameters.as_oid().ok())
+        .map(|curve| curve.to_id_string());
     match cert.public_key().parsed() {
         Ok(PublicKey::RSA(key)) if (2048..=8192).contains(&key.key_size()) => Ok(()),
         Ok(PublicKey::RSA(key)) => reject(format!(

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::key_text::{key_from_text, key_to_text};
 
 /// The length of `RKS1` and the key number at the start of a sealed secret.
-const HEAD: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 /// The cryptographic operations of a [`DataKey`]. They are a trait because the crate that defines
 /// the type links no cryptography.
@@ -46,7 +46,7 @@ impl DataKeyCipher for DataKey {
             RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
         let head = SealedSecret::head(self.id);
 
-        let mut text = Vec::with_capacity(HEAD + NONCE_LEN + plain.len() + 16);
+        let mut text = Vec::with_capacity(HEADER_BYTES + NONCE_LEN + plain.len() + 16);
         text.extend_from_slice(plain);
         let sealed = key.seal_in_place_append_tag(Aad::from(aad(&head, what)), &mut text);
         let nonce = sealed.expect("a secret is far smaller than what one call can encrypt");
@@ -55,7 +55,7 @@ impl DataKeyCipher for DataKey {
     }
 
     fn open(&self, what: &str, sealed: &SealedSecret) -> Option<Zeroizing<Vec<u8>>> {
-        let (head, rest) = sealed.0.split_at_checked(HEAD)?;
+        let (head, rest) = sealed.0.split_at_checked(HEADER_BYTES)?;
         let (nonce, text) = rest.split_at_checked(NONCE_LEN)?;
         if head != SealedSecret::head(self.id) {
             return None;

@@ -16,9 +16,9 @@ use super::root::{Sha256Digest, public_key_of};
 /// Prefix of the signed data, so that no other signature of the key is accepted as a proof.
 const CONTEXT: &[u8] = b"raft-kv readmission 1\0";
 /// Length of a P-256 point, which is at the end of the public key.
-const POINT: usize = 65;
+const POINT_BYTES: usize = 65;
 /// Length of the bytes before the point.
-const HEAD: usize = 26;
+const POINT_OFFSET: usize = 26;
 
 fn signed(request: &[u8]) -> Vec<u8> {
     [CONTEXT, request].concat()
@@ -51,11 +51,11 @@ pub fn verify_possession_proof(
 ) -> Result<KeyDigest, Rejection> {
     let bad = |why: &str| Rejection::CertificateRejected { why: why.into() };
     let public = public_key_of(old)?;
-    if public.len() != HEAD + POINT {
+    if public.len() != POINT_OFFSET + POINT_BYTES {
         return Err(bad("the key of the old certificate is not a P-256 key"));
     }
 
-    let point = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public[HEAD..]);
+    let point = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public[POINT_OFFSET..]);
     match point.verify(&signed(request), proof) {
         Ok(()) => Ok(KeyDigest::of(&public)),
         Err(_) => Err(bad("the node does not have the key of the old certificate")),

@@ -26,7 +26,7 @@ const CONTEXT: &[u8] = b"raft-kv token proof 1\0";
 #[derive(Clone, Copy)]
 pub struct TlsSessionId(pub [u8; 32]);
 
-/// What one end of a connection claims, besides knowing the secret.
+/// The claim that one end of a connection makes, in addition to knowing the secret.
 #[derive(Clone, Copy)]
 pub enum TokenClaim<'a> {
     /// The sender is the connecting node.
@@ -43,7 +43,9 @@ impl TokenClaim<'_> {
             Self::Node => 1u8.encode(out),
             Self::Endpoints(endpoints) => {
                 2u8.encode(out);
-                endpoints.iter().for_each(|endpoint| endpoint.encode(out));
+                for endpoint in endpoints.iter() {
+                    endpoint.encode(out);
+                }
             }
             Self::Member => 3u8.encode(out),
         }

@@ -177,7 +177,9 @@ mod tests {
                 assert!(!let_in(ClusterId(4), role, purpose), "{role} {purpose:?}");
             }
             let identity = Identity { cluster: PREDECESSOR, node: NodeId(3), role };
-            assert!(check_cluster(&identity, OWN_CLUSTER, |it| it == PREDECESSOR).is_ok());
+            assert!(
+                check_cluster(&identity, OWN_CLUSTER, |cluster| cluster == PREDECESSOR).is_ok()
+            );
             assert!(!let_in(PREDECESSOR, role, ConnectionPurpose::Peer));
         }
     }

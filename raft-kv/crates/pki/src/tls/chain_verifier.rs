@@ -109,9 +109,11 @@ impl ChainVerifier {
         let (clients, servers) = verifiers(&root_store(&roots)?)?;
 
         let mut single = Vec::new();
-        for root in trusted.iter().filter(|_| trusted.len() > 1) {
-            let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
-            single.push((RootDigest::of(root), clients));
+        if trusted.len() > 1 {
+            for root in trusted.iter() {
+                let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
+                single.push((RootDigest::of(root), clients));
+            }
         }
 
         Ok(Self {

@@ -18,7 +18,7 @@ use crate::crypto::{
 };
 use crate::verify_signatures;
 
-/// What a connecting node expects of the listener.
+/// The identity that a connecting node expects the listener to have.
 #[derive(Debug)]
 pub enum ExpectedServer {
     /// A member of a known cluster.
@@ -87,7 +87,8 @@ impl DialVerifier {
                 // names its predecessor.
                 let is_successor =
                     *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
-                (trust.clone(), Some(*cluster).filter(|_| !is_successor), *node)
+                let required_cluster = if is_successor { None } else { Some(*cluster) };
+                (trust.clone(), required_cluster, *node)
             }
             ExpectedServer::Pinned(digest) => {
                 // The server sends its root, and the token contains the digest of the correct root.
@@ -215,6 +216,6 @@ pub fn dial_config(
     Ok(config)
 }
 
-/// What to do if the cluster's root was replaced.
+/// The advice that is given if the cluster's root was replaced.
 pub const REPLACED_ROOT_ADVICE: &str = "; to rejoin, run `raft-kv cert renew --token-file FILE` \
                                         (on a member: `raft-kv start --token-file FILE`)";

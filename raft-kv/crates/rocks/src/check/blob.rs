@@ -12,11 +12,11 @@ use raft_kv_consensus::check::{CheckAborted, Problem};
 
 use super::paced_reader::{PacedReader, masked, word};
 
-const HEADER: u64 = 30;
-const RECORD_HEADER: u64 = 32;
-const FOOTER: u64 = 32;
+const HEADER_BYTES: u64 = 30;
+const RECORD_HEADER_BYTES: u64 = 32;
+const FOOTER_BYTES: u64 = 32;
 /// The size of a blob file without its records, in bytes.
-pub(crate) const BLOB_FRAME_BYTES: u64 = HEADER + FOOTER;
+pub(crate) const BLOB_FRAME_BYTES: u64 = HEADER_BYTES + FOOTER_BYTES;
 /// The start of the header and of the footer.
 const MAGIC: u32 = 0x0024_8f37;
 const VERSION: u32 = 1;
@@ -35,12 +35,12 @@ pub(super) fn check(
 
     // The remaining bytes are zero, which means that there is neither compression nor expiry.
     let mut header = [MAGIC, VERSION, VALUES_TABLE].map(u32::to_le_bytes).concat();
-    header.resize(HEADER as usize, 0);
+    header.resize(HEADER_BYTES as usize, 0);
     if !bytes.from(0, header.len())?.starts_with(&header) {
         return Ok(Some(Problem::damage(path, 0, "the header is damaged")));
     }
 
-    let (mut start, mut found) = (HEADER, 0);
+    let (mut start, mut found) = (HEADER_BYTES, 0);
     while start < end {
         let Some(next) = end_of_record(bytes, start, end)? else {
             return Ok(Some(Problem::damage(path, start, "the value that begins here is damaged")));
@@ -57,13 +57,13 @@ pub(super) fn footer(
     path: &Path,
     bytes: &mut PacedReader<'_, '_>,
 ) -> Result<Result<(u64, u64), Problem>, CheckAborted> {
-    if bytes.len < HEADER + FOOTER {
+    if bytes.len < HEADER_BYTES + FOOTER_BYTES {
         let description = format!("it has {} bytes, too few for a blob file", bytes.len);
         return Ok(Err(Problem::damage(path, 0, description)));
     }
 
-    let end = bytes.len - FOOTER;
-    let footer = bytes.from(end, FOOTER as usize)?;
+    let end = bytes.len - FOOTER_BYTES;
+    let footer = bytes.from(end, FOOTER_BYTES as usize)?;
     if word(footer, 0) != MAGIC || masked(crc32c::crc32c(&footer[..28])) != word(footer, 28) {
         return Ok(Err(Problem::damage(path, end, "the footer, which begins here, is damaged")));
     }
@@ -77,8 +77,8 @@ fn end_of_record(
     limit: u64,
 ) -> Result<Option<u64>, CheckAborted> {
     // The footer follows, so these bytes exist.
-    let header = bytes.from(start, RECORD_HEADER as usize)?;
-    let mut at = start + RECORD_HEADER;
+    let header = bytes.from(start, RECORD_HEADER_BYTES as usize)?;
+    let mut at = start + RECORD_HEADER_BYTES;
     let end = at.saturating_add(long(header, 0)).saturating_add(long(header, 8));
     if masked(crc32c::crc32c(&header[..24])) != word(header, 24) || end > limit {
         return Ok(None);

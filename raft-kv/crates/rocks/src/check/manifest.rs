@@ -13,9 +13,9 @@ use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle};
 
 use super::paced_reader::{PacedReader, masked};
 
-const BLOCK: u64 = 32 * 1024;
+const BLOCK_BYTES: u64 = 32 * 1024;
 /// Bytes of a record's header: checksum, length and kind.
-const HEADER: u64 = 7;
+const RECORD_HEADER_BYTES: u64 = 7;
 /// The highest kind of record in a manifest: a complete record, or a part of one.
 const LAST_KIND: u8 = 4;
 
@@ -49,10 +49,10 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
 
     while at < len {
         let damaged = |description: &str| Ok(Some(Problem::damage(path, at, description)));
-        let left_in_block = BLOCK - at % BLOCK;
+        let left_in_block = BLOCK_BYTES - at % BLOCK_BYTES;
 
         // The end of a block is padded with zeros if it has no room for a header.
-        if left_in_block < HEADER {
+        if left_in_block < RECORD_HEADER_BYTES {
             let rest = left_in_block.min(len - at) as usize;
             if bytes.from(at, rest)?[..rest].iter().any(|byte| *byte != 0) {
                 return damaged("the padding of the block is not empty");
@@ -61,26 +61,27 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
             continue;
         }
 
-        let header = bytes.from(at, HEADER as usize)?;
-        if header.len() < HEADER as usize {
+        let header = bytes.from(at, RECORD_HEADER_BYTES as usize)?;
+        if header.len() < RECORD_HEADER_BYTES as usize {
             return damaged("the record that begins here is truncated");
         }
 
         let stored = u32::from_le_bytes(header[..4].try_into().expect("four bytes"));
         let size = u64::from(u16::from_le_bytes([header[4], header[5]]));
         let kind = header[6];
-        if kind == 0 || kind > LAST_KIND || HEADER + size > left_in_block {
+        if kind == 0 || kind > LAST_KIND || RECORD_HEADER_BYTES + size > left_in_block {
             return damaged("the record that begins here is damaged");
         }
-        if at + HEADER + size > len {
+        if at + RECORD_HEADER_BYTES + size > len {
             return damaged("the record that begins here is truncated, or its length is damaged");
         }
 
-        let record = &bytes.from(at, (HEADER + size) as usize)?[..(HEADER + size) as usize];
+        let record = &bytes.from(at, (RECORD_HEADER_BYTES + size) as usize)?
+            [..(RECORD_HEADER_BYTES + size) as usize];
         if masked(crc32c::crc32c(&record[6..])) != stored {
             return damaged("the record that begins here is damaged");
         }
-        at += HEADER + size;
+        at += RECORD_HEADER_BYTES + size;
     }
     Ok(None)
 }

@@ -19,8 +19,8 @@ use raft_kv_consensus::check::{CheckAborted, Problem};
 use super::paced_reader::{PacedReader, masked, word};
 
 /// Bytes after a block: kind of compression and checksum.
-const TRAILER: u64 = 5;
-const FOOTER: u64 = 53;
+const BLOCK_TRAILER_BYTES: u64 = 5;
+const FOOTER_BYTES: u64 = 53;
 /// The last eight bytes of each file.
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The start of the footer's second part, since format 6.
@@ -78,7 +78,7 @@ pub(super) fn end(
     path: &Path,
     bytes: &mut PacedReader<'_, '_>,
 ) -> Result<Result<(u64, u32), Problem>, CheckAborted> {
-    let Some(blocks) = bytes.len.checked_sub(FOOTER).filter(|blocks| *blocks > 0) else {
+    let Some(blocks) = bytes.len.checked_sub(FOOTER_BYTES).filter(|blocks| *blocks > 0) else {
         return Ok(Err(Problem::damage(
             path,
             0,
@@ -86,7 +86,7 @@ pub(super) fn end(
         )));
     };
 
-    let base = footer(bytes.from(blocks, FOOTER as usize)?, blocks);
+    let base = footer(bytes.from(blocks, FOOTER_BYTES as usize)?, blocks);
     Ok(base
         .map(|base| (blocks, base))
         .map_err(|description| Problem::damage(path, blocks, description)))
@@ -109,7 +109,7 @@ fn footer(bytes: &[u8], offset: u64) -> Result<u32, String> {
 
     let stored = word(bytes, 5);
     let base = word(bytes, 9);
-    let mut covered = bytes[..FOOTER as usize].to_vec();
+    let mut covered = bytes[..FOOTER_BYTES as usize].to_vec();
     covered[5..9].fill(0);
     if masked(crc32c::crc32c(&covered)).wrapping_add(modifier(base, offset)) != stored {
         return Err("the footer, which begins here, is damaged".into());
@@ -130,9 +130,9 @@ fn end_of(
     let mut crc = !0_u32;
     let mut at = start;
 
-    while at + TRAILER <= limit {
-        let piece = bytes.from(at, TRAILER as usize)?;
-        let steps = piece.len().min((limit - at) as usize) - (TRAILER as usize - 1);
+    while at + BLOCK_TRAILER_BYTES <= limit {
+        let piece = bytes.from(at, BLOCK_TRAILER_BYTES as usize)?;
+        let steps = piece.len().min((limit - at) as usize) - (BLOCK_TRAILER_BYTES as usize - 1);
         let mut step = 0;
         while step < steps {
             let byte = piece[step];
@@ -149,9 +149,9 @@ fn end_of(
             // This byte may be the compression type, which is the last byte that the checksum
             // covers.
             crc = TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8);
-            let end = at + step as u64 + TRAILER;
+            let end = at + step as u64 + BLOCK_TRAILER_BYTES;
             if masked(!crc).wrapping_add(offset_modifier) == word(piece, step + 1)
-                && end > after.max(start + TRAILER)
+                && end > after.max(start + BLOCK_TRAILER_BYTES)
             {
                 return Ok(Some(end));
             }

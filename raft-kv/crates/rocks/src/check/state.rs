@@ -62,7 +62,9 @@ pub fn check_state(
 
     let damaged =
         |problems: &[Problem]| problems.iter().any(|problem| problem.severity == Severity::Damage);
-    if let Some(failed) = failed.filter(|_| !damaged(&problems)) {
+    if let Some(failed) = failed
+        && !damaged(&problems)
+    {
         problems.push(problem_from(&failed));
     }
     if damaged(&problems) {

@@ -104,7 +104,7 @@ proptest! {
             match step {
                 // A view that is open during a step must not notice it.
                 Step::Write(batches) => state.view(|view| {
-                    batches.into_iter().for_each(|batch| write_to_both(&state, &mut model, batch));
+                    for batch in batches { write_to_both(&state, &mut model, batch); }
                     check(view, &before);
                 }),
                 Step::WriteDuringFlush(batch) => {

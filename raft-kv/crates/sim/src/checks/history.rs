@@ -23,7 +23,7 @@ pub enum OperationInput {
     Diff(DiffRequest),
 }
 
-/// What a client learned from the response.
+/// The outcome of an operation, as far as the client can tell from the response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OperationOutcome {
     /// There is no response, or it leaves the outcome open. The request may have been executed.

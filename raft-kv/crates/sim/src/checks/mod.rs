@@ -31,7 +31,7 @@ pub mod workers;
 pub struct Violation {
     /// The name of the check.
     pub check: &'static str,
-    /// What was observed.
+    /// A description of the observation.
     pub detail: String,
 }
 

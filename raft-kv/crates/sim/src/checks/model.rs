@@ -46,7 +46,9 @@ impl KeyValueModel {
             kvs.truncate(request.limit as usize);
         }
         if request.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+            for kv in kvs.iter_mut() {
+                kv.value = Bytes::new();
+            }
         }
         RangeResponse { kvs, more, count }
     }
@@ -68,7 +70,7 @@ impl KeyValueModel {
         };
         self.keys.insert(kv.key.clone(), kv.clone());
         events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
-        PutResponse { prev: prev.filter(|_| request.prev_kv) }
+        PutResponse { prev: if request.prev_kv { prev } else { None } }
     }
 
     /// Makes the same puts and deletes as `change`, and returns whether they produce the same

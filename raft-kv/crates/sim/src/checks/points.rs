@@ -386,7 +386,9 @@ impl PointCheck {
             let too_many = points.len().saturating_sub(keep as usize);
             let old: Vec<String> =
                 points[..too_many].iter().map(|point| point.name.clone()).collect();
-            old.iter().for_each(|name| drop(self.points.remove(name)));
+            for name in old.iter() {
+                self.points.remove(name);
+            }
         }
     }
 

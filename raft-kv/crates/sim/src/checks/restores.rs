@@ -153,7 +153,9 @@ mod tests {
 
     fn state(commands: &[Command]) -> MemoryStore {
         let mut bench = Bench::new();
-        commands.iter().for_each(|command| drop(bench.ask(command.clone()).unwrap()));
+        for command in commands.iter() {
+            bench.ask(command.clone()).unwrap();
+        }
         bench.machine.store().snapshot()
     }
 

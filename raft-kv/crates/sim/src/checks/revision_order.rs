@@ -363,15 +363,15 @@ fn differences(
             .at(*index)
             .points
             .into_iter()
-            .find(|it| input.from == Moment::Point(it.name.clone()));
+            .find(|point| input.from == Moment::Point(point.name.clone()));
         let prefix = named.map(|point| point.prefix()).unwrap_or_default();
         let is_on_page = |key: &Bytes| {
             key.starts_with(&prefix)
                 && start.as_ref().is_none_or(|start| Some(key) > start.after.as_ref())
                 && end.as_ref().is_none_or(|end| Some(key) <= end.after.as_ref())
         };
-        expected.retain(|it| is_on_page(&it.key));
-        kept.retain(|it| is_on_page(&it.key));
+        expected.retain(|entry| is_on_page(&entry.key));
+        kept.retain(|entry| is_on_page(&entry.key));
 
         let count_changes =
             |of: fn(&KeyChange) -> bool| expected.iter().filter(|change| of(change)).count() as u64;

@@ -305,7 +305,7 @@ fn takes_space(command: &Command) -> bool {
                 let family = put
                     .key
                     .strip_prefix(b"_rk/")
-                    .and_then(|rest| rest.split(|it| *it == b'/').next());
+                    .and_then(|rest| rest.split(|byte| *byte == b'/').next());
                 !family.is_some_and(|family| essential.contains(&family))
             }
             TxnOp::Txn(nested) => puts(nested),

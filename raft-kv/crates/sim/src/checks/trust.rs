@@ -49,7 +49,7 @@ pub struct RotationCounts {
     pub blocked: u64,
 }
 
-/// What a member presents and accepts in handshakes.
+/// The certificate that a member presents in handshakes, and the certificates that it accepts.
 #[derive(Clone, Debug)]
 pub struct MemberTrust {
     /// Its ID.
@@ -161,7 +161,10 @@ impl RotationCheck {
         let is_newest = self.epochs.range(trusted.trust_revision..).next().is_none();
         self.epochs.insert(trusted.trust_revision, trusted.clone());
         // If a later state is already known, the roots that were replaced since are recorded there.
-        let Some(before) = before.filter(|_| is_newest) else { return Ok(()) };
+        if !is_newest {
+            return Ok(());
+        }
+        let Some(before) = before else { return Ok(()) };
 
         let kept = |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
         for root in before.roots.iter().filter(|root| !kept(&root.digest)) {
@@ -171,7 +174,7 @@ impl RotationCheck {
         let begun = trusted
             .roots
             .iter()
-            .filter(|root| before.roots.iter().all(|it| it.digest != root.digest));
+            .filter(|root| before.roots.iter().all(|known| known.digest != root.digest));
         self.counts.introduced += begun.count() as u64;
         self.counts.on_top +=
             u64::from(before.rotation.is_some() && trusted.roots.len() > before.roots.len());
@@ -180,7 +183,8 @@ impl RotationCheck {
             // Several steps were applied at once, so the nodes excluded in between are unknown. All
             // nodes that have not moved count as excluded.
             let root = Some(trusted.active_root().digest);
-            let pending = nodes.iter().filter(|it| Some(it.issuer) != root || it.verified != root);
+            let pending =
+                nodes.iter().filter(|node| Some(node.issuer) != root || node.verified != root);
             self.excluded.extend(pending.map(|node| node.id));
             return Ok(());
         }
@@ -319,10 +323,10 @@ impl RotationCheck {
         let Some((_, trusted)) = self.epochs.iter().next_back() else { return };
         let target = trusted.issuing_root();
         let is_readmitted = |id: &NodeId| {
-            members.iter().any(|it| {
-                it.id == *id
-                    && it.certificate.root == target.digest
-                    && it.trust_settings.trust_revision >= trusted.trust_revision
+            members.iter().any(|member| {
+                member.id == *id
+                    && member.certificate.root == target.digest
+                    && member.trust_settings.trust_revision >= trusted.trust_revision
             })
         };
         self.excluded.retain(|id| !is_readmitted(id));
@@ -364,10 +368,15 @@ impl RotationCheck {
     ) -> CheckResult {
         let key = (ends.0, ends.1, dialled);
         // A member whose state is older than its saved trust settings uses the saved ones.
-        let newer = |it: &&TrustSettings| {
-            judged.is_some_and(|judged| it.trust_revision >= judged.trust_settings.trust_revision)
+        let newer = |candidate: &&TrustSettings| {
+            judged.is_some_and(|judged| {
+                candidate.trust_revision >= judged.trust_settings.trust_revision
+            })
         };
-        let state = judged.filter(|it| it.up).and_then(|it| it.state.as_ref()).filter(newer);
+        let state = judged
+            .filter(|candidate| candidate.up)
+            .and_then(|candidate| candidate.state.as_ref())
+            .filter(newer);
         if state.is_none_or(|state| state.accepts(shown)) {
             self.untrusted_since.remove(&key);
             return Ok(());

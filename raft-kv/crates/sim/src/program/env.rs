@@ -12,8 +12,8 @@ use super::executor::{MachineId, ProcessId};
 use super::mailbox::{Connection, Disconnected, Mailbox, ProgramRequest};
 use super::store::MemberStore;
 
-/// What a program receives when its process starts. The program and all tasks that it has spawned
-/// stop when the process exits.
+/// The environment that a program receives when its process starts. The program and all tasks that
+/// it has spawned stop when the process exits.
 #[derive(Clone)]
 pub struct ProgramEnv {
     pub(super) mailbox: Mailbox,

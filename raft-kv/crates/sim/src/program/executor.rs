@@ -106,7 +106,9 @@ impl Executor {
             }
         }
 
-        later.into_iter().for_each(|id| self.woken.push(id));
+        for id in later {
+            self.woken.push(id);
+        }
         found.is_some()
     }
 

@@ -27,7 +27,7 @@ pub(super) type ProgramMessage = Box<dyn Any + Send>;
 /// Where the response to a request that can fail is sent.
 pub(super) type ReplySender<T> = oneshot::Sender<Result<T, error::Error>>;
 
-/// What a program requests from the simulation.
+/// A request from a program to the simulation.
 pub(super) enum ProgramRequest {
     /// A request to its member.
     Ask(ProcessId, NodeRequest, ReplySender<(Header, NodeResponse)>),

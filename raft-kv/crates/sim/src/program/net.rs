@@ -19,7 +19,7 @@ const MAX_DELAY: Duration = Duration::from_millis(3);
 /// A broken connection is noticed within this time.
 const MAX_DETECTION_DELAY: Duration = Duration::from_secs(6);
 
-/// What arrives at an end: a message, or the end of the connection.
+/// An item that arrives at one end of a connection: a message, or the end of the connection.
 pub(super) struct Arrival {
     link: LinkId,
     at: LinkEnd,

@@ -25,9 +25,9 @@ use crate::trust::RUN_START;
 use crate::{Cluster, ClusterEvent, HostId, WatchKey, stream};
 
 /// Interval of progress notifications, for watches that request them.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether a suspended machine has resumed.
-const THAW: Duration = Duration::from_millis(5);
+const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum number of polls at one instant. A program that needs more is in a busy loop.
 const MAX_POLLS: usize = 1_000_000;
 /// The first timer token. Lower tokens are left to the cluster's owner.
@@ -75,7 +75,7 @@ impl PendingReply {
     }
 }
 
-/// What happens when a timer expires.
+/// The action to take when a timer expires.
 enum TimerAction {
     Wake(Waker),
     Arrive(Arrival),
@@ -241,7 +241,7 @@ impl Programs {
                 if let Some(revision) = cluster.progress(key) {
                     let _ = watcher.send(WatchBatch::Progress(revision));
                 }
-                self.after(cluster, PROGRESS, TimerAction::Progress(key));
+                self.after(cluster, PROGRESS_INTERVAL, TimerAction::Progress(key));
             }
         }
     }
@@ -253,8 +253,9 @@ impl Programs {
         to: MachineId,
         response: oneshot::Sender<Result<Connection, Disconnected>>,
     ) {
-        let calls = self.machines[to].calls.clone().filter(|_| !self.net.is_cut(from.machine, to));
-        let Some(calls) = calls.filter(|_| self.is_alive(from)) else {
+        let can_connect = self.is_alive(from) && !self.net.is_cut(from.machine, to);
+        let calls = if can_connect { self.machines[to].calls.clone() } else { None };
+        let Some(calls) = calls else {
             let timeout = self.net.detection_delay();
             return self.after(cluster, timeout, TimerAction::Refuse(response));
         };
@@ -290,7 +291,7 @@ impl Programs {
         }
 
         if held && !std::mem::replace(&mut self.thaws, true) {
-            self.after(cluster, THAW, TimerAction::Thaw);
+            self.after(cluster, RESUME_POLL_INTERVAL, TimerAction::Thaw);
         }
     }
 
@@ -393,7 +394,7 @@ impl Programs {
         let key = cluster.watch(host, request).ok_or(Error::NotDone(NotDone::NoState))??;
         self.watched.insert(key, events);
         if notify {
-            self.after(cluster, PROGRESS, TimerAction::Progress(key));
+            self.after(cluster, PROGRESS_INTERVAL, TimerAction::Progress(key));
         }
         Ok(key)
     }

@@ -130,7 +130,7 @@ impl Run {
 
         let all: Vec<MachineId> = (0..=machine_of(WORKERS)).collect();
         let but = |one: MachineId| -> Vec<MachineId> {
-            all.iter().copied().filter(|it| *it != one).collect()
+            all.iter().copied().filter(|other| *other != one).collect()
         };
         let now = self.simulation.now();
         let lasts = Duration::from_millis(random.random_range(200..9_000));
@@ -143,7 +143,8 @@ impl Run {
             2 => self.simulation.split(&[manager], &but(manager)),
             3 => {
                 // The manager is separated from the other managers, but not from its workers.
-                let others: Vec<MachineId> = (0..MANAGERS).filter(|it| *it != manager).collect();
+                let others: Vec<MachineId> =
+                    (0..MANAGERS).filter(|other| *other != manager).collect();
                 self.simulation.split(&[manager], &others);
             }
             4 => self.simulation.pause(manager, lasts / 2),
@@ -336,7 +337,7 @@ fn depose_leaders(count: usize) -> Result<(), String> {
         run.simulation.run_for(Duration::from_secs(1));
         run.verdict()?;
         let Some(leader) = run.simulation.leader() else { continue };
-        let others: Vec<MachineId> = (0..MANAGERS).filter(|it| *it != leader).collect();
+        let others: Vec<MachineId> = (0..MANAGERS).filter(|other| *other != leader).collect();
         run.simulation.split(&[leader], &others);
         let until = run.simulation.now() + SETTLE;
         while run.simulation.leader().is_none_or(|now| now == leader) {

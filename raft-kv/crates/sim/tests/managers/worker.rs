@@ -143,7 +143,9 @@ impl Worker {
                     .cloned()
                     .collect()
             };
-            gone.iter().for_each(|id| self.stop(id));
+            for id in gone.iter() {
+                self.stop(id);
+            }
         }
 
         Ok(())

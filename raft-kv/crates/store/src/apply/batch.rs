@@ -47,7 +47,8 @@ use crate::tables::{StateBatch, StateView, Table};
 /// record. This bounds the cost of reading one revision, which decodes all changes in its record.
 const CHANGES_PER_RECORD: usize = 64;
 
-/// What the results of a transaction's ranges are needed for. They never affect the state.
+/// The purpose for which the results of a transaction's ranges are needed. They never affect the
+/// state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReadResults {
     /// This member does not need them, so the ranges are not read.
@@ -129,7 +130,7 @@ pub struct AuditEvent {
     pub caller: String,
     /// The member that received the request.
     pub through: String,
-    /// What the change applies to; empty for the cluster as a whole.
+    /// The object that the change applies to; empty for the cluster as a whole.
     pub object: String,
 }
 
@@ -354,7 +355,11 @@ impl<'a> ApplyBatch<'a> {
         self.command.conflicts_with_job |= lease == 0 && !mutation!(WriteDuringRollback);
 
         let has_passed_key = *key <= rollback.last_key;
-        let Some(staged) = job.revision().filter(|_| has_passed_key) else { return Ok(()) };
+        if !has_passed_key {
+            return Ok(());
+        }
+
+        let Some(staged) = job.revision() else { return Ok(()) };
         self.command.conflicts_with_job |= is_staged(self.view(), staged, key)?;
 
         // The rollback skipped this key, but without its lease the key has to be restored after all.

@@ -127,7 +127,8 @@ pub fn check_cost(
     // checked now as well, because the job may finish first, and members do not enforce these
     // limits when they apply them.
     let job = Job::load(view)?;
-    if let Some(job) = job.as_ref().filter(|_| !matches!(command, Command::Point(_)))
+    if let Some(job) = &job
+        && !matches!(command, Command::Point(_))
         && job.blocks(view, load_meta(view, meta::REVISION)?, command)?
     {
         return Ok(Ok(Some(MAX_TXN_READ_KEYS)));

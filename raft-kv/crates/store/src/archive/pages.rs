@@ -96,7 +96,9 @@ impl PageReader {
             // The changes since the first page, which make the records consistent.
             (_, Some(all)) => {
                 let mut all = Records(all);
-                changes.into_iter().for_each(|changes| all.apply(changes));
+                for changes in changes {
+                    all.apply(changes);
+                }
                 return Some(vec![RecordChanges { position, ..all.0 }]);
             }
 

@@ -19,7 +19,7 @@ use crate::{auth, mutation, trust};
 /// Access that was revoked after the state that is being restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LaterRevocation {
-    /// What happened, for the operator.
+    /// A description of the event, for the operator.
     pub what: String,
     remedy: Remedy,
 }

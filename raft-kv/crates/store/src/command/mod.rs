@@ -193,7 +193,7 @@ pub enum CommandResponse {
         /// The number of keys that the undo changed. If there were none, it created no revision.
         keys: u64,
     },
-    /// What a purge has done.
+    /// The result of a purge.
     Purged(Box<raft_kv_types::PurgeReport>),
     /// The command has started a job. Its final result follows when the job ends, so clients never
     /// receive this response.

@@ -44,10 +44,18 @@ impl Wire for Origin {
             | u8::from(annotation.is_some()) << 3;
 
         present_fields.encode(out);
-        idempotency_key.iter().for_each(|key| key.encode(out));
-        node.iter().for_each(|node| node.encode(out));
-        caller.iter().for_each(|caller| caller.encode(out));
-        annotation.iter().for_each(|annotation| annotation.encode(out));
+        if let Some(key) = &idempotency_key {
+            key.encode(out);
+        }
+        if let Some(node) = &node {
+            node.encode(out);
+        }
+        if let Some(caller) = &caller {
+            caller.encode(out);
+        }
+        if let Some(annotation) = &annotation {
+            annotation.encode(out);
+        }
     }
 
     #[inline]

@@ -157,7 +157,9 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
     let Differences { page: PageBuilder { mut changes, kept, .. }, mut counts, .. } = differences;
     if from > to {
         std::mem::swap(&mut counts.created, &mut counts.deleted);
-        changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
+        for change in changes.iter_mut() {
+            std::mem::swap(&mut change.old, &mut change.new);
+        }
     }
     Ok(DiffPage { from, to, changes, kept, counts, next: has_more.then(|| position.to_bytes()) })
 }

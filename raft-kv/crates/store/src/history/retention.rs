@@ -119,7 +119,9 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
     let Some(max_age) = batch.state.retention.age else { return Ok(()) };
     let mut ages = ages(batch.view())?;
     ages.retain(|known| known.revision > batch.state.compacted);
-    ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
+    for known in ages.iter_mut() {
+        known.age = known.age.saturating_add(elapsed);
+    }
 
     if ages
         .last()
@@ -217,7 +219,7 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
 /// Returns the limit on the size of the history, in bytes. Small disks do not lower a limit that an
 /// operator has chosen explicitly.
 fn size_limit(retention: Retention, quota: Option<u64>, disk_share: DiskShare) -> Option<u64> {
-    let for_disks = disk_share.bytes.filter(|_| retention.bytes == HistoryBytes::Auto);
+    let for_disks = if retention.bytes == HistoryBytes::Auto { disk_share.bytes } else { None };
     retention.max_bytes(quota).into_iter().chain(for_disks).min()
 }
 

@@ -42,7 +42,7 @@ struct UndoStep {
     conflict: Option<Revision>,
 }
 
-/// What an undo does.
+/// The changes that an undo makes.
 struct UndoPlan {
     steps: Vec<UndoStep>,
     /// The keys that differ but are left unchanged.
@@ -229,7 +229,7 @@ fn conflicting_change(
 
     let allowed_until = request.revision.max(request.overwrite_until);
     let later = last_change(view, key, allowed_until, current)?;
-    Ok(later.filter(|_| !mutation!(UndoIgnoresConflicts)))
+    Ok(if mutation!(UndoIgnoresConflicts) { None } else { later })
 }
 
 fn changes_objects(revision: Revision) -> Rejection {
@@ -294,7 +294,9 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
 
     for UndoStep { key, versions: VersionPair { then, now, .. }, conflict } in steps {
         conflicting_keys += u64::from(conflict.is_some());
-        if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
+        if let Some(revision) = conflict
+            && conflicts.take_step()
+        {
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
             let new = with_value(view, &key, now.clone())?;
             let by = authors.of(revision)?;

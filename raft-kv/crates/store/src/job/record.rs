@@ -28,7 +28,7 @@ pub struct Job {
 }
 wire_struct!(Job { index, proposal, author, work, staged });
 
-/// What a job does, and how far it has progressed.
+/// The kind of a job, and its progress.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
     Rollback(Rollback),
@@ -86,7 +86,7 @@ pub struct Rollback {
 }
 wire_struct!(Rollback { target, prefix, secrets, last_key, plan, compared, kept });
 
-/// What the first pass of a rollback has found.
+/// The findings of a rollback's first pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RollbackPlan {
     /// The number of keys to compare.
@@ -115,7 +115,7 @@ pub struct StagedRevision {
     pub summary: LargeRevision,
     /// The number of records that the revision has in [`Table::Log`].
     pub parts: u32,
-    /// What the changes will add to the store's usage when the revision becomes current.
+    /// The amount that the changes will add to the store's usage when the revision becomes current.
     pub usage: UsageChange,
 }
 wire_struct!(StagedRevision { summary, parts, usage });
@@ -176,7 +176,7 @@ impl LargeRevision {
     }
 }
 
-/// What a member needs to know about the running job outside the state machine.
+/// The status of the running job, for use outside the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JobStatus {
     /// The index of the entry that started the job. It identifies the job.
@@ -226,11 +226,13 @@ impl Job {
 
     /// The plan of a rollback that has passed its checks; empty for any other job.
     fn accepted_plan(&self) -> RollbackPlan {
-        let accepted = self.rollback().filter(|_| self.staged.is_some());
-        accepted.map(|rollback| rollback.plan).unwrap_or_default()
+        match self.rollback() {
+            Some(rollback) if self.staged.is_some() => rollback.plan,
+            _ => RollbackPlan::default(),
+        }
     }
 
-    /// What the staged changes will add to the store's usage.
+    /// Returns the amount that the staged changes will add to the store's usage.
     pub fn staged_usage(&self) -> UsageChange {
         self.staged.as_ref().map(|staged| staged.usage).unwrap_or_default()
     }

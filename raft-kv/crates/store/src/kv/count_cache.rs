@@ -17,7 +17,7 @@ use crate::tables::{StateView, Table};
 
 /// A range with fewer keys and fewer tombstones than this is not cached, because scanning it is
 /// just as fast.
-const WORTH: i64 = 64;
+const MIN_CACHED_KEYS: i64 = 64;
 
 /// The number of keys in a range at a revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,7 +30,7 @@ pub struct CachedCount {
     pub head: Option<Bytes>,
 }
 
-/// What a read has learned in addition to its response.
+/// Facts that a read has learned in addition to its response.
 #[derive(Clone, Debug, Default)]
 pub struct ScanNotes {
     /// The number of tombstones that the read skipped.
@@ -64,7 +64,7 @@ struct CacheEntry {
 
 impl Default for CountCache {
     fn default() -> Self {
-        Self::with_min_count(WORTH)
+        Self::with_min_count(MIN_CACHED_KEYS)
     }
 }
 
@@ -106,8 +106,8 @@ impl CountCache {
         }
 
         let has_head = |known: &CacheEntry| known.one.head.is_some() && known.range == *range;
-        let is_queue = skipped > WORTH as u64 || self.entries.iter().any(has_head);
-        let first = response.kvs.first_key().filter(|_| request.comes_in_order());
+        let is_queue = skipped > MIN_CACHED_KEYS as u64 || self.entries.iter().any(has_head);
+        let first = if request.comes_in_order() { response.kvs.first_key() } else { None };
         // A read that only counts has no first key.
         let head = first.or(updated.as_ref().and_then(|known| known.head.as_deref()));
         let head = is_queue.then(|| Bytes::copy_from_slice(head.unwrap_or(&range.key)));
@@ -179,14 +179,14 @@ pub fn update_count(
 
     let low = known.revision.min(to);
     let high = known.revision.max(to);
-    let scan_cost = if known.head.is_some() { i64::MAX } else { known.count.max(WORTH) };
+    let scan_cost = if known.head.is_some() { i64::MAX } else { known.count.max(MIN_CACHED_KEYS) };
     let mut remaining_steps = MAX_COUNT_STEPS.min(scan_cost);
     if high > current || low + 1 < compacted || high - low > remaining_steps {
         return Ok(None);
     }
 
     let mut added = 0;
-    let mut lowest = known.head.clone().filter(|_| known.count > 0);
+    let mut lowest = if known.count > 0 { known.head.clone() } else { None };
     for pair in view.scan(Table::Log, &log_key(low + 1, 0), None) {
         let (key, value) = pair?;
         let logged = logged_changes(&key, value)?;

@@ -71,7 +71,8 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
 
 /// Removes a manager's fence.
 pub fn reset(batch: &mut ApplyBatch, key: &Bytes) -> Result<(), ApplyError> {
-    let Some(version) = batch.live(key)?.filter(|_| KeyFamily::Fence.keys().contains(key)) else {
+    let is_fence = KeyFamily::Fence.keys().contains(key);
+    let (true, Some(version)) = (is_fence, batch.live(key)?) else {
         let what = "such fence; `raft-kv get _rk/f/ --prefix` lists them".into();
         return Err(Rejection::ObjectNotFound { what }.into());
     };

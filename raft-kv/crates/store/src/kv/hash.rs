@@ -146,7 +146,7 @@ fn add_table(
 
 /// The buffer size in bytes. A few CRC calls with a lot of data are faster than many calls with a
 /// little.
-const GATHERED: usize = 4096;
+const BUFFER_BYTES: usize = 4096;
 
 /// A CRC-32C checksum over several parts. Each part is prefixed with its length, so that splitting
 /// the same bytes differently gives a different checksum.
@@ -160,7 +160,7 @@ impl ChecksumBuilder {
     fn add(&mut self, part: &[u8]) {
         self.held.extend_from_slice(&(part.len() as u64).to_le_bytes());
         self.held.extend_from_slice(part);
-        if self.held.len() >= GATHERED {
+        if self.held.len() >= BUFFER_BYTES {
             self.settle();
         }
     }
@@ -198,9 +198,9 @@ mod tests {
         let parts = [
             vec![1; 3],
             Vec::new(),
-            vec![2; GATHERED],
+            vec![2; BUFFER_BYTES],
             vec![3; 5],
-            vec![4; 3 * GATHERED],
+            vec![4; 3 * BUFFER_BYTES],
             vec![5; 1],
         ];
         let (mut sum, mut all) = (ChecksumBuilder::default(), Vec::new());

@@ -154,7 +154,9 @@ pub fn collect<K: KeyCollector>(
     if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
         let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
         let result = self::range(view, &request, known, budget)?;
-        result.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
+        for kv in result.kvs {
+            kvs.add_owned(kv);
+        }
         return Ok(RangeResponse { kvs, more: result.more, count: result.count });
     }
 

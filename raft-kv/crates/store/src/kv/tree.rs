@@ -49,7 +49,7 @@ pub fn tree(
         } else if entries.len() == MAX_TREE_ENTRIES || read > MAX_READ_KEYS {
             return Ok(TreePage { entries, next: Some(key) });
         } else if search.is_empty() || memchr::memmem::find(name, search).is_some() {
-            let slash = name.iter().position(|byte| *byte == b'/').filter(|_| search.is_empty());
+            let slash = if search.is_empty() { memchr::memchr(b'/', name) } else { None };
             let path =
                 Bytes::copy_from_slice(&key[..slash.map_or(key.len(), |at| prefix.len() + at + 1)]);
             entries.push(TreeEntry {
@@ -86,8 +86,14 @@ mod tests {
         (
             entries
                 .iter()
-                .map(|it| {
-                    format!("{} {}{} {}", it.path.escape_ascii(), it.keys, more(it), it.bytes)
+                .map(|entry| {
+                    format!(
+                        "{} {}{} {}",
+                        entry.path.escape_ascii(),
+                        entry.keys,
+                        more(entry),
+                        entry.bytes
+                    )
                 })
                 .collect(),
             next,

@@ -50,7 +50,9 @@ fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
                         .iter()
                         .try_for_each(|(from, to)| all.check_delete(from, to.as_ref()))?;
                 }
-                branches.into_iter().for_each(|branch| all.add(branch));
+                for branch in branches {
+                    all.add(branch);
+                }
                 continue;
             }
         }

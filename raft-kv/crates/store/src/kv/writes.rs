@@ -67,7 +67,7 @@ pub fn put(
         )?;
     }
 
-    let wanted = before.as_ref().filter(|_| request.prev_kv);
+    let wanted = if request.prev_kv { before.as_ref() } else { None };
     let prev = wanted.map(|before| before.load(batch.view(), request.key.clone())).transpose()?;
     batch.put(request.key.clone(), value, lease, before)?;
     if let Some(prev) = &prev {

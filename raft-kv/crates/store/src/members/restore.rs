@@ -162,7 +162,9 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         .scan(Table::Members, &from, Some(&to))
         .map(|pair| pair.map(|(key, _)| key))
         .collect::<Result<_, StorageFailure>>()?;
-    keys.into_iter().for_each(|key| batch.overlay.remove(Table::Members, key));
+    for key in keys {
+        batch.overlay.remove(Table::Members, key);
+    }
 
     for (id, _) in active_alarms::alarms(batch.view())? {
         alarm::forget(batch, id)?;

@@ -56,7 +56,9 @@ pub fn raise(
 
     let conf = &batch.state.applied.conf;
     let other = ids(conf).into_iter().find(|id| !counts(*id));
-    if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
+    if let Some(id) = other
+        && !mutation!(RaiseClusterVersionEarly)
+    {
         return Err(Rejection::InvalidMemberChange {
             id,
             why: format!("has not reported support for cluster version {to}"),

@@ -74,8 +74,12 @@ pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
 
     let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)
+    } else if let Some(kind) = raised.space_alarm()
+        && needs_space(command)
+    {
+        Some(kind)
     } else {
-        raised.space_alarm().filter(|_| needs_space(command))
+        None
     };
     match forbidden {
         Some(kind) => Err(Rejection::AlarmActive { kind }.into()),

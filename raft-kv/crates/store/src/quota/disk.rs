@@ -17,7 +17,8 @@ use super::disk_limit::DiskLimit;
 use crate::apply::batch::ApplyBatch;
 use crate::command::Command;
 
-/// What a command needs disk space for. Each purpose has its own field in [`DiskLimit`].
+/// The purpose for which a command needs disk space. Each purpose has its own field in
+/// [`DiskLimit`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskUse {
     Growth,

@@ -35,12 +35,13 @@ impl DiskLimit {
     }
 }
 
-/// What a state has written to the disk, and what it will have to write. The sizes are estimates in
-/// bytes, before compression. They include the staged changes of a running job.
+/// The bytes that a state has written to disk, and the bytes that it still has to write. The sizes
+/// are estimates in bytes, before compression. They include the staged changes of a running job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskUsage {
-    /// What all changes of keys have ever written. It does not decrease when space is freed.
+    /// The total bytes that changes to keys have ever written. It does not decrease when space is
+    /// freed.
     pub written: u64,
-    /// What the expiry of all leases will write.
+    /// The bytes that the expiry of all leases will write.
     pub leased: u64,
 }

@@ -107,8 +107,8 @@ impl LiveUsage {
     }
 }
 
-/// What the change of `key` from the version `before` to the version `after` writes to the disk, in
-/// bytes.
+/// Returns the bytes that are written to disk when `key` changes from the version `before` to the
+/// version `after`.
 pub fn written_size(
     key: &[u8],
     before: Option<&VersionRecord>,

@@ -27,9 +27,10 @@ pub fn set(batch: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
 /// Rejects a command whose changes exceed the quota; the caller reverts them. Leases use no live
 /// bytes, but none is granted while the quota leaves no space for a key.
 pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Some(quota) = batch.state.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else {
+    if mutation!(SkipQuotaOnApply) {
         return Ok(());
-    };
+    }
+    let Some(quota) = batch.state.quota else { return Ok(()) };
 
     // A running rollback can no longer be rejected, so the space that it needs counts as used.
     let reserved = batch.state.job.as_ref().map_or(0, |job| job.reserved_bytes());

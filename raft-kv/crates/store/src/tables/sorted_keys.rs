@@ -88,7 +88,8 @@ impl SortedKeys {
 
     /// Inserts a key at the position that [`search`](Self::search) has returned.
     pub fn insert(&mut self, at: usize, key: Bytes) {
-        let new_head = key.strip_prefix(self.prefix()).filter(|_| !self.keys.is_empty()).map(head);
+        let new_head =
+            if self.keys.is_empty() { None } else { key.strip_prefix(self.prefix()).map(head) };
         self.keys.insert(at, key);
         match new_head {
             Some(new_head) => {

@@ -106,18 +106,20 @@ pub fn replayed(
         let missing = replay.position().revision + 1..=revision;
         events
             .iter()
-            .filter(|it| missing.contains(&it.revision))
-            .for_each(|it| replay.revision(it).unwrap());
+            .filter(|change| missing.contains(&change.revision))
+            .for_each(|change| replay.revision(change).unwrap());
     };
 
     let (early, late): (Vec<_>, Vec<_>) =
-        records.iter().partition(|it| it.position.index <= to.index);
+        records.iter().partition(|record| record.position.index <= to.index);
     for changes in early {
         advance(&mut replay, changes.position.revision);
         replay.records(changes).unwrap();
     }
     advance(&mut replay, to.revision);
-    late.into_iter().for_each(|changes| replay.learn_leases(changes).unwrap());
+    for changes in late {
+        replay.learn_leases(changes).unwrap();
+    }
 
     store
 }
@@ -302,8 +304,10 @@ fn later_revocations_are_named_and_kept() {
     let mut replay = Replay::open(then.clone()).unwrap();
     let root = format!("root {} was replaced", RootDigest([1; 32]));
 
-    let kept: Vec<_> =
-        revocations().iter().map(|it| (it.what.clone(), replay.keep(it).unwrap())).collect();
+    let kept: Vec<_> = revocations()
+        .iter()
+        .map(|revocation| (revocation.what.clone(), replay.keep(revocation).unwrap()))
+        .collect();
     let expect = [
         (&root[..], false),
         (&format!("client \"n10\" ({}) was removed", NodeId(10)), true),
@@ -315,6 +319,9 @@ fn later_revocations_are_named_and_kept() {
     ];
     assert_eq!(kept, expect.map(|(what, is_kept)| (what.to_owned(), is_kept)));
 
-    assert_eq!(revocations().into_iter().map(|it| it.what).collect::<Vec<_>>(), [root]);
+    assert_eq!(
+        revocations().into_iter().map(|revocation| revocation.what).collect::<Vec<_>>(),
+        [root]
+    );
     assert_eq!(then.view(|view| auth::user_names(view)).unwrap(), ["u"]);
 }

@@ -68,7 +68,9 @@ fn a_new_epoch_has_one_member_and_rejects_all_others() {
     let check = |id, expect| {
         assert_eq!(bench.standing(id), expect, "{id}");
     };
-    [VOTER.0, 8, 9, 22].into_iter().for_each(|id| check(id, NodeStanding::Removed));
+    for id in [VOTER.0, 8, 9, 22] {
+        check(id, NodeStanding::Removed);
+    }
     check(NEW.0, NodeStanding::Known(Role::Manager));
     check(20, NodeStanding::Known(Role::Client));
     check(21, NodeStanding::Known(Role::Worker));

@@ -347,10 +347,18 @@ impl Model {
     /// The state after an undo at the revision `now`; `None` if it is rejected.
     fn undo(&self, request: &UndoRequest, compacted: Revision, now: Revision) -> Option<Values> {
         let revision = request.revision;
-        let (.., keys) = self.revisions.get(&revision).filter(|_| revision > compacted)?;
+        if revision <= compacted {
+            return None;
+        }
+
+        let (.., keys) = self.revisions.get(&revision)?;
         let keys: Vec<_> = keys.iter().filter(|key| request.range.contains(key)).collect();
 
-        let mut state = self.states.get(&now).filter(|_| !keys.is_empty())?.clone();
+        if keys.is_empty() {
+            return None;
+        }
+
+        let mut state = self.states.get(&now)?.clone();
         for key in keys {
             let [before, after, current] =
                 [revision - 1, revision, now].map(|at| self.value(key, at));
@@ -406,8 +414,11 @@ impl Model {
             self.check_change(change, change.revision - 1, change.revision);
         }
 
-        let changes: Vec<_> =
-            found.into_iter().filter(|it| !it.compacted).map(|it| (it.revision, it.key)).collect();
+        let changes: Vec<_> = found
+            .into_iter()
+            .filter(|change| !change.compacted)
+            .map(|change| (change.revision, change.key))
+            .collect();
         assert_eq!(changes, expected);
     }
 
@@ -423,7 +434,7 @@ impl Model {
         let found = diff(bench, DiffRequest::new(start, end).limit(2)).unwrap();
         let differing = (0..4).map(key).filter(|key| self.value(key, from) != self.value(key, to));
         assert_eq!(
-            Vec::from_iter(found.iter().map(|it| it.key.clone())),
+            Vec::from_iter(found.iter().map(|change| change.key.clone())),
             Vec::from_iter(differing)
         );
 

@@ -277,7 +277,9 @@ impl Model {
         let mut changes: Vec<RevisionEvents> =
             self.changes.iter().filter(|change| change.revision >= from).cloned().collect();
         for change in changes.iter_mut().filter(|change| change.revision <= self.compacted) {
-            change.events.iter_mut().for_each(|event| event.prev = None);
+            for event in &mut change.events {
+                event.prev = None;
+            }
         }
         Ok(changes)
     }
@@ -297,7 +299,7 @@ impl PendingRevision {
         };
         self.state.insert(request.key.clone(), kv.clone());
         self.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
-        PutResponse { prev: prev.filter(|_| request.prev_kv) }
+        PutResponse { prev: if request.prev_kv { prev } else { None } }
     }
 
     fn remove(&mut self, key: &Bytes) -> KeyValue {
@@ -397,7 +399,9 @@ fn range(state: &State, request: &RangeRequest) -> RangeResponse {
     }
 
     if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        for kv in kvs.iter_mut() {
+            kv.value = Bytes::new();
+        }
     }
 
     RangeResponse { kvs, more, count }

@@ -78,7 +78,7 @@ fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     let all =
         vec![vec![by("a"), other("b"), remove(2, 20).into(), by("c"), other("d")], vec![by("e")]];
     let results: Vec<_> =
-        bench.entries(&all).outcomes.into_iter().map(|one| one.result.is_ok()).collect();
+        bench.entries(&all).outcomes.into_iter().map(|outcome| outcome.result.is_ok()).collect();
     assert_eq!(results, [true, true, true, false, true, false]);
     assert_eq!(["a", "c", "e"].map(|key| bench.get(key, 0).is_some()), [true, false, false]);
 
@@ -144,7 +144,7 @@ fn a_stored_response_is_not_returned_to_a_removed_node() {
 fn a_command_of_a_node_is_checked_like_others() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
-    let as_anyone = |command| by_caller(Caller::Anonymous, command);
+    let as_anyone = |proposal| by_caller(Caller::Anonymous, proposal);
     bench.ask(from(2, as_anyone(put("k", "v")))).unwrap();
     bench.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::NoSpace))).unwrap();
     assert_eq!(
@@ -158,10 +158,10 @@ fn a_command_of_a_node_is_checked_like_others() {
 #[test]
 fn an_origin_has_one_encoding() {
     let fields: [fn(Proposal) -> Proposal; 4] = [
-        |it| with_key(IdempotencyKey { client: 1, seq: 2 }, it),
-        |it| from(3, it),
-        |it| by_caller(Caller::Anonymous, it),
-        |it| annotated(Annotation::default(), it),
+        |proposal| with_key(IdempotencyKey { client: 1, seq: 2 }, proposal),
+        |proposal| from(3, proposal),
+        |proposal| by_caller(Caller::Anonymous, proposal),
+        |proposal| annotated(Annotation::default(), proposal),
     ];
     for bits in 0..16 {
         let chosen = fields.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);

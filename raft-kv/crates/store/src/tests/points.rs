@@ -233,7 +233,9 @@ fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCa
 /// Sorts the events of each revision. A rollback restores a key out of order if the key's lease ends
 /// while the rollback runs.
 fn by_key(mut changes: Vec<RevisionEvents>) -> Vec<RevisionEvents> {
-    changes.iter_mut().for_each(|change| change.events.sort_by_key(|event| event.kv.key.clone()));
+    for change in changes.iter_mut() {
+        change.events.sort_by_key(|event| event.kv.key.clone());
+    }
     changes
 }
 
@@ -394,7 +396,7 @@ impl PointsTest {
             if published.is_empty() { undo_revision(events, &self.naive) } else { Vec::new() };
         same(
             "large revisions",
-            &Vec::from_iter(applied.large.iter().map(|it| it.revision)),
+            &Vec::from_iter(applied.large.iter().map(|large| large.revision)),
             &large,
         )?;
         if let Some(change) = published.first() {
@@ -611,7 +613,9 @@ impl PointsTest {
                 .map(|(&revision, events)| {
                     let mut events = events.clone();
                     if revision <= naive.compacted {
-                        events.iter_mut().for_each(|event| event.prev = None);
+                        for event in events.iter_mut() {
+                            event.prev = None;
+                        }
                     }
                     RevisionEvents { revision, events }
                 })

@@ -134,7 +134,7 @@ impl QuotaModel {
     }
 
     fn put(&mut self, request: &PutRequest) {
-        let kept = self.keys.get(&request.key).filter(|_| request.ignore_value);
+        let kept = if request.ignore_value { self.keys.get(&request.key) } else { None };
         let value = kept.map_or_else(|| request.value.clone(), |(value, _)| value.clone());
         self.keys.insert(request.key.clone(), (value, request.lease));
     }

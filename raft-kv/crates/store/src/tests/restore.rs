@@ -80,7 +80,7 @@ fn revoked_nodes_stay_revoked() {
     });
     assert_eq!(predecessors, [ClusterId(99)]);
     assert!(bench.view(read::had_other_members).unwrap());
-    assert_eq!(members.iter().map(|it| it.record.id).collect::<Vec<_>>(), [NEW]);
+    assert_eq!(members.iter().map(|member| member.record.id).collect::<Vec<_>>(), [NEW]);
     assert_eq!(
         tokens,
         [("new".to_owned(), token(Role::Manager))],
@@ -112,9 +112,13 @@ fn accepted(bench: &Bench) -> Vec<u8> {
 #[test]
 fn replaced_certificates_stay_rejected() {
     let mut bench = before();
-    (1..=3).for_each(|number| renew(&mut bench, number));
+    for number in 1..=3 {
+        renew(&mut bench, number);
+    }
     let (backup, archive) = (bench.machine.store().snapshot(), bench.machine.store().snapshot());
-    (4..=5).for_each(|number| renew(&mut bench, number));
+    for number in 4..=5 {
+        renew(&mut bench, number);
+    }
     assert_eq!(accepted(&bench), [5]);
 
     let (mut from_backup, _) = restored(Bench::open(backup), &plan(false));
@@ -141,7 +145,9 @@ fn replaced_certificates_stay_rejected() {
 #[test]
 fn newer_certificates_are_rejected_once_the_recorded_key_was_used() {
     let mut bench = before();
-    (1..=3).for_each(|number| renew(&mut bench, number));
+    for number in 1..=3 {
+        renew(&mut bench, number);
+    }
     let (mut bench, _) = restored(bench, &plan(false));
     for (used, expect) in [(2, &[3, 4, 5, 6][..]), (4, &[3, 4, 5, 6]), (3, &[3])] {
         let nodes = vec![(NodeId(2), KeyDigest([used; 32]))];

@@ -108,9 +108,9 @@ impl RotationTest {
     fn trusts(&self, view: &TrustState, mut root: RootDigest) -> bool {
         while view.roots.iter().all(|known| known.digest != root) {
             let given_up = view.revoked_keys.iter().any(|(key, _)| *key == signer(root));
-            match self.cross_of(root).filter(|_| !given_up) {
-                Some(by) => root = by,
-                None => return false,
+            match self.cross_of(root) {
+                Some(by) if !given_up => root = by,
+                _ => return false,
             }
         }
         true
@@ -123,7 +123,7 @@ impl RotationTest {
         let id = trusted
             .rotation
             .as_ref()
-            .map_or(trusted.trust_revision, |it| it.id)
+            .map_or(trusted.trust_revision, |rotation| rotation.id)
             .max(trusted.trust_revision)
             + 1;
         let deadline = now + self.random.random_range(5..200);
@@ -142,8 +142,10 @@ impl RotationTest {
         let member = &self.members[at];
         let (wanted, view, back) =
             (member.view.issuing_root().digest, &member.view, member.excluded);
-        let introducing =
-            view.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let introducing = view
+            .rotation
+            .as_ref()
+            .is_some_and(|rotation| rotation.phase == RotationPhase::Introduce);
         let id = member.id;
 
         // The member may never have received its last certificate.
@@ -208,7 +210,7 @@ impl RotationTest {
             let moved = self.members.iter().filter(|member| member.leaf.root == target).count();
             moved > self.members.len() / 2
         };
-        let target = before.rotation.as_ref().map(|it| it.target);
+        let target = before.rotation.as_ref().map(|rotation| rotation.target);
         let moved = target.is_some_and(quorum);
 
         let secret = |world: &Self| {
@@ -231,7 +233,9 @@ impl RotationTest {
         assert_eq!(self.trusted().roots.len(), 1, "only the target root is trusted");
         assert!(rotation.aborting || secret(self) != old, "tokens have new secrets");
 
-        (0..self.members.len()).for_each(|at| self.update_excluded(at));
+        for at in 0..self.members.len() {
+            self.update_excluded(at);
+        }
         let mut pending = self.members.iter().filter(|member| member.leaf.root != rotation.target);
         assert!(
             !rotation.stolen || pending.all(|member| member.excluded),
@@ -286,7 +290,7 @@ impl RotationTest {
             by.id != other.id && by.view.roots.iter().any(|root| root.digest == other.leaf.root)
         };
         up().flat_map(|by| up().filter(move |other| sees(by, other)))
-            .map(|it| (it.id, it.leaf.root))
+            .map(|member| (member.id, member.leaf.root))
             .collect()
     }
 

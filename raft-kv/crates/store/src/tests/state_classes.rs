@@ -77,7 +77,9 @@ fn piece(bench: &Bench, class: StateClass) -> Option<String> {
 /// again. Also returns its piece at the point.
 fn changed_twice(class: StateClass) -> (Bench, Option<String>) {
     let mut bench = Bench::new();
-    StateClass::ALL.iter().for_each(|class| change(&mut bench, *class, 1));
+    for class in StateClass::ALL.iter() {
+        change(&mut bench, *class, 1);
+    }
     bench.ask(create("p", None, 1)).unwrap();
     let at_point = piece(&bench, class);
     change(&mut bench, class, 2);
@@ -109,7 +111,7 @@ fn ask(command: Command) -> impl FnOnce(&mut Bench) -> Result<(), Rejection> {
     move |bench| bench.ask(command).map(drop)
 }
 
-/// What `operation` really does with `class`.
+/// Returns the effect that `operation` really has on `class`.
 fn observed_effect(operation: Operation, class: StateClass) -> Effect {
     let effect = |is_shown| if is_shown { Effect::Shown } else { Effect::Omitted };
 
@@ -187,8 +189,9 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
 
 #[test]
 fn every_operation_does_what_the_table_says() {
-    for (&operation, &class) in
-        Operation::ALL.iter().flat_map(|one| StateClass::ALL.iter().map(move |it| (one, it)))
+    for (&operation, &class) in Operation::ALL
+        .iter()
+        .flat_map(|operation| StateClass::ALL.iter().map(move |class| (operation, class)))
     {
         assert_eq!(
             observed_effect(operation, class),

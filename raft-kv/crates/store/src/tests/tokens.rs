@@ -70,7 +70,7 @@ fn a_restore_treats_a_token_that_was_used_up_as_revoked() {
     let revocations =
         then.view(|then| later.view(|later| crate::archive::later_revocations(then, later, true)));
     assert_eq!(
-        Vec::from_iter(revocations.unwrap().into_iter().map(|it| it.what)),
+        Vec::from_iter(revocations.unwrap().into_iter().map(|revocation| revocation.what)),
         ["join token \"t\" was used up"]
     );
 }

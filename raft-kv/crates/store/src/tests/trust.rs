@@ -115,7 +115,10 @@ impl Model {
     }
 
     fn issuing(&self) -> u8 {
-        self.moving.as_ref().filter(|it| it.reissuing).map_or(self.roots[0], |it| it.target)
+        self.moving
+            .as_ref()
+            .filter(|moving| moving.reissuing)
+            .map_or(self.roots[0], |moving| moving.target)
     }
 
     /// The nodes that have not been verified with a certificate of the target root.
@@ -147,8 +150,10 @@ impl Model {
 
     /// Uses a join token once, if possible.
     fn take(&mut self, id: &str, role: Role, now: i64) -> bool {
-        let fits = |it: &&mut TokenRecord| {
-            it.role == role && to_seconds_or_max(it.expires) > now && it.uses != Some(0)
+        let fits = |candidate: &&mut TokenRecord| {
+            candidate.role == role
+                && to_seconds_or_max(candidate.expires) > now
+                && candidate.uses != Some(0)
         };
         let token = self.tokens.get_mut(id).filter(fits);
         let Some(token) = token else { return false };
@@ -332,7 +337,9 @@ impl Model {
         };
 
         let returns = pays
-            || known.as_ref().is_some_and(|it| it.role == Role::Worker && !accepted(&it.issuer));
+            || known
+                .as_ref()
+                .is_some_and(|node| node.role == Role::Worker && !accepted(&node.issuer));
         if !fits || returns && known.as_ref().is_some_and(excluded) {
             return false;
         }
@@ -370,21 +377,27 @@ impl Model {
         prop_assert_eq!(&replaced, &self.replaced);
 
         prop_assert_eq!(trusted.trust_revision, self.trust_revision);
-        let moving = trusted.rotation.as_ref().map(|it| (it.id, it.target.0[0], it.aborting));
-        prop_assert_eq!(moving, self.moving.as_ref().map(|it| (it.id, it.target, it.aborting)));
+        let moving = trusted
+            .rotation
+            .as_ref()
+            .map(|rotation| (rotation.id, rotation.target.0[0], rotation.aborting));
+        prop_assert_eq!(
+            moving,
+            self.moving.as_ref().map(|rotation| (rotation.id, rotation.target, rotation.aborting))
+        );
 
         let revoked_keys: BTreeMap<u8, i64> =
             trusted.revoked_keys.iter().map(|(key, at)| (key.0[0], *at)).collect();
         prop_assert_eq!(&revoked_keys, &self.revoked_keys);
 
         let number = |root: &RootDigest| root.0[0];
-        let nodes = bench.view(read::nodes).unwrap().into_iter().map(|it| {
-            let (issuer, verified) = (number(&it.issuer), it.verified.as_ref().map(number));
-            let unconfirmed = it.is_unconfirmed();
-            let CertifiedNode { role, serial, expires, token, readmit, .. } = it;
+        let nodes = bench.view(read::nodes).unwrap().into_iter().map(|node| {
+            let (issuer, verified) = (number(&node.issuer), node.verified.as_ref().map(number));
+            let unconfirmed = node.is_unconfirmed();
+            let CertifiedNode { role, serial, expires, token, readmit, .. } = node;
             let (ends, readmit) = (to_seconds_or_max(expires), readmit.map_or(0, to_seconds));
             (
-                it.id.0,
+                node.id.0,
                 Node {
                     role,
                     issuer,
@@ -404,7 +417,10 @@ impl Model {
 
         for id in NODES {
             let revoked = bench.view(|view| read::revocation(view, NodeId(id))).unwrap();
-            prop_assert_eq!(revoked.map(|it| it.until), self.revoked.get(&id).copied());
+            prop_assert_eq!(
+                revoked.map(|revocation| revocation.until),
+                self.revoked.get(&id).copied()
+            );
             let standing = match (self.revoked.contains_key(&id), self.nodes.get(&id)) {
                 (true, _) => NodeStanding::Removed,
                 (_, Some(node)) => NodeStanding::Known(node.role),
@@ -747,7 +763,9 @@ fn pending_nodes_are_reported() {
 fn a_node_is_verified_again_after_an_abort() {
     let mut bench = three_voters();
     // All members were verified with the first root, as after an earlier rotation.
-    [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 1));
+    for id in &[7, 8, 9] {
+        shown(&mut bench, *id, 1);
+    }
     begin(&mut bench, 2, false, 50);
     renew(&mut bench, 9, 2);
     bench.trust(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
@@ -763,8 +781,12 @@ fn an_outdated_rotation_is_rejected() {
     let mut bench = three_voters();
     let stale = bench.trusted().trust_revision + 1;
     begin(&mut bench, 2, false, 50);
-    [7, 8, 9].iter().for_each(|id| renew(&mut bench, *id, 2));
-    [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 2));
+    for id in &[7, 8, 9] {
+        renew(&mut bench, *id, 2);
+    }
+    for id in &[7, 8, 9] {
+        shown(&mut bench, *id, 2);
+    }
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 20 }).unwrap();
     let rotate = |id| TrustChange::Rotate {
         id,

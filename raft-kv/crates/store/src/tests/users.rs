@@ -161,7 +161,8 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     ]);
     let view = b.view(|view| auth::query(view, &AuthQuery::Role("r".into()))).unwrap().unwrap();
     let AuthQueryResponse::Permissions(held) = view else { panic!("{view:?}") };
-    let permissions: Vec<_> = held.into_iter().map(|one| (one.kind, one.range)).collect();
+    let permissions: Vec<_> =
+        held.into_iter().map(|permission| (permission.kind, permission.range)).collect();
     let expect = [
         (PermissionKind::Read, key("a")),
         (PermissionKind::Write, key("b")),
@@ -697,7 +698,8 @@ fn compaction_requires_permission_for_all_keys() {
     assert!(bench.ask_as("user", Command::Compact { revision: 2 }).is_ok());
 }
 
-/// What each caller that is not a user may do, before and after authentication is enabled.
+/// Checks the permissions of each caller that is not a user, before and after authentication is
+/// enabled.
 #[test]
 fn callers_without_a_name() {
     use AccessRequest::{Admin, Everything, Open, Orchestration};
@@ -707,7 +709,8 @@ fn callers_without_a_name() {
         let found = [Open, Everything, Orchestration, Admin].map(|request| {
             let check = |view: &dyn StateView| {
                 split_rejection(
-                    Authorizer::of(view, &caller).and_then(|it| it.check(view, &request)),
+                    Authorizer::of(view, &caller)
+                        .and_then(|authorizer| authorizer.check(view, &request)),
                 )
             };
             bench.view(check).unwrap().err()
@@ -933,7 +936,9 @@ impl AccessedKeys<'_> {
     }
 
     fn txn(&mut self, request: &Txn) {
-        request.compares.iter().for_each(|compare| self.range(false, &compare.range));
+        for compare in &request.compares {
+            self.range(false, &compare.range);
+        }
         for op in request.success.iter().chain(&request.failure) {
             match op {
                 TxnOp::Range(request) => self.range(false, &request.range),
@@ -989,7 +994,9 @@ pub fn run(seed: u64) {
 
     let allowed = |writes: bool, key: &String| {
         let unfit = if writes { PermissionKind::Read } else { PermissionKind::Write };
-        permissions.iter().any(|one| one.kind != unfit && one.range.contains(key.as_bytes()))
+        permissions
+            .iter()
+            .any(|permission| permission.kind != unfit && permission.range.contains(key.as_bytes()))
     };
 
     let mut leases = Vec::new();

@@ -96,7 +96,8 @@ pub(super) fn issue(
     // whose certificate was never handed out.
     let is_announced = crate::members::is_member(batch.view(), new.id)?
         && !crate::members::has_joined(batch.view(), new.id)?;
-    let known = node(batch.view(), new.id)?.filter(|_| !is_announced);
+    let stored = node(batch.view(), new.id)?;
+    let known = if is_announced { None } else { stored };
     match &known {
         Some(known) if !renewal || known.role != new.role => {
             let why =

@@ -42,7 +42,7 @@ const MAX_REMAINING_VALIDITY: i64 = 366 * 24 * 3600;
 /// recognize its cluster.
 const MAX_MISSED_COMPROMISES: usize = 3;
 
-/// What the leader should do next about a rotation.
+/// The leader's next step in a rotation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RotationAction {
     /// Nothing, because no rotation is in progress.

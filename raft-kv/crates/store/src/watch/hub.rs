@@ -370,7 +370,7 @@ impl WatchHub {
         picked.map_or_else(Vec::new, |change| change.events)
     }
 
-    /// What a watcher has asked for.
+    /// Returns the request with which a watcher was created.
     pub fn request(&self, id: WatcherId) -> Option<&WatchRequest> {
         Some(&self.watchers.get(&id)?.request)
     }
@@ -460,7 +460,7 @@ impl Watcher {
             .map(|event| Event {
                 kind: event.kind,
                 kv: event.kv.clone(),
-                prev: event.prev.as_ref().filter(|_| self.request.prev_kv).cloned(),
+                prev: if self.request.prev_kv { event.prev.clone() } else { None },
             })
             .collect();
         (!events.is_empty()).then_some(RevisionEvents { revision: change.revision, events })

@@ -22,7 +22,7 @@ use crate::tables::format::ChangeRecord;
 /// The position after all history.
 const END: HistoryPosition = (i64::MAX, 0);
 
-/// What a watcher looks for.
+/// The keys and events that a watcher is interested in.
 #[derive(Clone, Debug)]
 pub struct Query {
     /// The watcher's keys and filters, and whether it receives previous versions.

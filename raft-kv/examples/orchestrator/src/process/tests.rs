@@ -73,7 +73,9 @@ fn tasks_end_with_their_worker() {
     }
 
     // Simulates SIGKILL: nothing is reported, and the processes remain for the next worker.
-    processes.running.values().for_each(|stop| std::mem::forget(stop.clone()));
+    for stop in processes.running.values() {
+        std::mem::forget(stop.clone());
+    }
     std::mem::forget(processes);
 
     let mut again = TaskProcesses::open(&tasks, sender).unwrap();

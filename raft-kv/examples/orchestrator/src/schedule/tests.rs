@@ -46,7 +46,9 @@ impl Simulation {
         let project =
             compose::parse(&format!("services: {yaml}"), &mut Variables::default()).unwrap();
         self.known.services = project.services;
-        self.known.services.values_mut().for_each(|service| service.point = "before".into());
+        for service in self.known.services.values_mut() {
+            service.point = "before".into();
+        }
         self.settle()
     }
 

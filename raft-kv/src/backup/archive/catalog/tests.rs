@@ -260,7 +260,7 @@ impl ArchiverModel {
                     .fulls
                     .iter()
                     .chain(&self.catalog.changes)
-                    .map(|it| it.name())
+                    .map(|entry| entry.name())
                     .collect();
                 self.catalog =
                     Catalog::of(names.iter().map(|name| ArchiveFile::parse(name).unwrap()));
@@ -271,7 +271,9 @@ impl ArchiverModel {
                 let since = self.clock - keep;
                 let before = self.restorable_times(since);
                 if let Some((_, obsolete)) = self.catalog.obsolete(since) {
-                    obsolete.into_iter().take(files).for_each(|entry| self.catalog.remove(entry));
+                    for entry in obsolete.into_iter().take(files) {
+                        self.catalog.remove(entry);
+                    }
                 }
                 self.lost = before.difference(&self.restorable_times(since)).next().copied();
             }

@@ -17,7 +17,7 @@ const MISSED: usize = 60;
 /// The time that the link needs for one of these entries.
 const TICKS_PER_ENTRY: usize = 3;
 
-/// What it took until the follower had the whole log.
+/// The cost of bringing the follower's log up to date.
 #[derive(Debug, Default)]
 struct CatchUp {
     ticks: usize,

@@ -9,7 +9,7 @@ use super::cluster::{Envelope, RaftCluster};
 use super::{SeededRng, voters};
 use crate::raft::RaftInput;
 
-/// What a run has done, so that a run without effect is noticed.
+/// Counts of the events in a run, which reveal a run that had no effect.
 #[derive(Default, Debug)]
 struct RunCounts {
     committed: usize,

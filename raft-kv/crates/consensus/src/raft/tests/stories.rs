@@ -59,7 +59,9 @@ impl Story {
             ["repeat", times, ..] => {
                 let (_, commands) = command.split_once(times).expect("it is in the command");
                 for _ in 0..times.parse().expect("a number") {
-                    commands.split(';').for_each(|command| self.run(command));
+                    for command in commands.split(';') {
+                        self.run(command);
+                    }
                 }
             }
             // Adds a member that waits for its first snapshot.

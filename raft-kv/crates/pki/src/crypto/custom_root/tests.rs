@@ -128,38 +128,46 @@ fn a_generated_root_passes_the_checks() {
 fn unsuitable_roots_are_rejected_with_a_reason() {
     type Change = Box<dyn FnOnce(&mut CertificateParams)>;
     let cases: Vec<(Change, &str)> = vec![
-        (Box::new(|it| it.is_ca = IsCa::ExplicitNoCa), "without CA:TRUE"),
-        (Box::new(|it| it.is_ca = IsCa::NoCa), "without CA:TRUE"),
-        (Box::new(|it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature]), "keyCertSign"),
-        (Box::new(|it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))), "pathlen:0"),
+        (Box::new(|params| params.is_ca = IsCa::ExplicitNoCa), "without CA:TRUE"),
+        (Box::new(|params| params.is_ca = IsCa::NoCa), "without CA:TRUE"),
         (
-            Box::new(|it| it.not_after = moment(now() + Duration::from_secs(364 * DAY))),
+            Box::new(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
+            "keyCertSign",
+        ),
+        (Box::new(|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))), "pathlen:0"),
+        (
+            Box::new(|params| params.not_after = moment(now() + Duration::from_secs(364 * DAY))),
             "365 more days",
         ),
-        (Box::new(|it| it.not_after = moment(now() - Duration::from_secs(DAY))), "365 more days"),
-        (Box::new(|it| it.not_before = moment(now() + Duration::from_secs(DAY))), "clock"),
         (
-            Box::new(|it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
+            Box::new(|params| params.not_after = moment(now() - Duration::from_secs(DAY))),
+            "365 more days",
+        ),
+        (Box::new(|params| params.not_before = moment(now() + Duration::from_secs(DAY))), "clock"),
+        (
+            Box::new(|params| {
+                params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]
+            }),
             "clientAuth",
         ),
         (
-            Box::new(|it| {
+            Box::new(|params| {
                 let permitted_subtrees = vec![GeneralSubtree::DnsName("example".into())];
                 let excluded_subtrees = vec![];
-                it.name_constraints =
+                params.name_constraints =
                     Some(NameConstraints { permitted_subtrees, excluded_subtrees });
             }),
             "name constraints",
         ),
         (
-            Box::new(|it| {
+            Box::new(|params| {
                 let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
                 extension.set_criticality(true);
-                it.custom_extensions.push(extension);
+                params.custom_extensions.push(extension);
             }),
             "critical extension",
         ),
-        (Box::new(|it| it.distinguished_name = DistinguishedName::new()), "no subject"),
+        (Box::new(|params| params.distinguished_name = DistinguishedName::new()), "no subject"),
     ];
 
     for (change, part) in cases {
@@ -195,27 +203,29 @@ fn intermediates_must_lead_to_the_root() {
 
     check(&own(&[&top, &via], None), Err("pathlen:1"));
 
-    let other = root(|it| it.distinguished_name.push(DnType::OrganizationName, "other"));
+    let other = root(|params| params.distinguished_name.push(DnType::OrganizationName, "other"));
     check(&own(&[&via, &other], None), Err("was not issued by"));
     check(&own(&[&via], None), Err("not a root"));
 
-    let two = under(&via, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
+    let two = under(&via, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
     check(
         &own(&[&two, &via, &top], None),
         Err("intermediate 2 has pathlen:1; it must be at least 2"),
     );
 
-    let none = under(&top, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
+    let none = under(&top, |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
     check(&own(&[&none, &top], None), Err("pathlen:0"));
 
-    let short = under(&top, |it| it.not_after = moment(now() + Duration::from_secs(89 * DAY)));
+    let short =
+        under(&top, |params| params.not_after = moment(now() + Duration::from_secs(89 * DAY)));
     check(&own(&[&short, &top], None), Err("90 more days"));
 
     // A root of the same name that did not sign the intermediate.
     let twin = root(|_| {});
     check(&own(&[&via, &twin], None), Err("signature"));
 
-    let namesake = under(&top, |it| it.distinguished_name = top.params.distinguished_name.clone());
+    let namesake =
+        under(&top, |params| params.distinguished_name = top.params.distinguished_name.clone());
     check(&own(&[&namesake, &top], None), Err("same subject"));
 
     let issuer = Issuer::from_params(&top.params, &top.key);
@@ -287,9 +297,9 @@ fn pem_files_are_parsed_strictly() {
 #[test]
 fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
     let (old, new) = (
-        root(|it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(2))),
-        root(|it| {
-            it.distinguished_name.push(DnType::OrganizationName, "new");
+        root(|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(2))),
+        root(|params| {
+            params.distinguished_name.push(DnType::OrganizationName, "new");
         }),
     );
     let old_via = under(&old, |_| {});
@@ -333,19 +343,20 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
 
     check(&new.der, &plain, Err("valid for too long"));
     check(
-        &cross(&old, &|it| it.not_after = moment(now() + days(366))),
+        &cross(&old, &|params| params.not_after = moment(now() + days(366))),
         &plain,
         Err("valid for too long"),
     );
     check(
-        &cross(&old, &|it| it.not_after = moment(now() + days(1) / 2)),
+        &cross(&old, &|params| params.not_after = moment(now() + days(1) / 2)),
         &plain,
         Err("1 more days"),
     );
 
-    check(&cross(&old, &|it| it.is_ca = IsCa::ExplicitNoCa), &plain, Err("CA:TRUE"));
-    let renamed =
-        |it: &mut CertificateParams| it.distinguished_name.push(DnType::OrganizationName, "other");
+    check(&cross(&old, &|params| params.is_ca = IsCa::ExplicitNoCa), &plain, Err("CA:TRUE"));
+    let renamed = |params: &mut CertificateParams| {
+        params.distinguished_name.push(DnType::OrganizationName, "other")
+    };
     check(&cross(&old, &renamed), &plain, Err("does not match the signing certificate"));
     check(&old.der, &plain, Err("does not match the signing certificate"));
 

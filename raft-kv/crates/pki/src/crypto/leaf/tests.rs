@@ -285,21 +285,26 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
     };
 
     let renamed = |kind: DnType, value: &'static str| -> Change {
-        Box::new(move |it| {
-            it.distinguished_name.remove(kind.clone());
-            it.distinguished_name.push(kind, value);
+        Box::new(move |params| {
+            params.distinguished_name.remove(kind.clone());
+            params.distinguished_name.push(kind, value);
         })
     };
     let dated = |from: u64, until: u64| -> Change {
-        Box::new(move |it| (it.not_before, it.not_after) = (moment(at(from)), moment(at(until))))
+        Box::new(move |params| {
+            (params.not_before, params.not_after) = (moment(at(from)), moment(at(until)))
+        })
     };
     let used = |usages: Vec<ExtendedKeyUsagePurpose>| -> Change {
-        Box::new(|it| it.extended_key_usages = usages)
+        Box::new(|params| params.extended_key_usages = usages)
     };
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
 
     let cases: Vec<(Change, &str)> = vec![
-        (Box::new(|it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "CA certificate"),
+        (
+            Box::new(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
+            "CA certificate",
+        ),
         (renamed(CN, "00000000000000a2"), "subject"),
         (renamed(O, "00000000000000c2"), "subject"),
         (renamed(OU, "client"), "serialNumber"),
@@ -318,24 +323,26 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
             used(vec![ClientAuth, ServerAuth, ExtendedKeyUsagePurpose::Other(vec![1, 2, 3])]),
             "extendedKeyUsage",
         ),
-        (Box::new(|it| it.key_usages.push(KeyUsagePurpose::KeyCertSign)), "keyUsage"),
-        (Box::new(|it| it.key_usages.clear()), "keyUsage"),
-        (Box::new(|it| it.subject_alt_names.clear()), "lacks"),
+        (Box::new(|params| params.key_usages.push(KeyUsagePurpose::KeyCertSign)), "keyUsage"),
+        (Box::new(|params| params.key_usages.clear()), "keyUsage"),
+        (Box::new(|params| params.subject_alt_names.clear()), "lacks"),
         (
-            Box::new(|it| it.subject_alt_names.push(SanType::DnsName("more".try_into().unwrap()))),
-            "alternative name that was not",
-        ),
-        (
-            Box::new(|it| {
-                it.subject_alt_names.push(SanType::URI("spiffe://x".try_into().unwrap()))
+            Box::new(|params| {
+                params.subject_alt_names.push(SanType::DnsName("more".try_into().unwrap()))
             }),
             "alternative name that was not",
         ),
         (
-            Box::new(|it| {
+            Box::new(|params| {
+                params.subject_alt_names.push(SanType::URI("spiffe://x".try_into().unwrap()))
+            }),
+            "alternative name that was not",
+        ),
+        (
+            Box::new(|params| {
                 let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
                 extension.set_criticality(true);
-                it.custom_extensions.push(extension);
+                params.custom_extensions.push(extension);
             }),
             "critical extension",
         ),
@@ -348,7 +355,7 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
 
         // Missing optional names are accepted.
         check_answer(
-            &signed_elsewhere(role, &key, |it| it.subject_alt_names.truncate(1)),
+            &signed_elsewhere(role, &key, |params| params.subject_alt_names.truncate(1)),
             role,
             &key,
         )
@@ -366,9 +373,9 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
         assert!(rejection.contains(part), "{part}: {rejection}");
     }
 
-    let renamed = signed_elsewhere(Role::Client, &key, |it| {
-        it.distinguished_name.remove(CN);
-        it.distinguished_name.push(CN, "root");
+    let renamed = signed_elsewhere(Role::Client, &key, |params| {
+        params.distinguished_name.remove(CN);
+        params.distinguished_name.push(CN, "root");
     });
     assert!(check_answer(&renamed, Role::Client, &key).is_err());
 

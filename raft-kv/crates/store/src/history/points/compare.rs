@@ -33,7 +33,7 @@ impl VersionPair {
         (then.is_some() || now.is_some()).then_some(Self { then, now, class })
     }
 
-    /// What a rollback or an undo does with the key.
+    /// Returns the effect of a rollback or an undo on the key.
     pub fn effect(&self, operation: Operation) -> Effect {
         match self.class {
             StateClass::Leased if mutation!(RollBackLeasedKeys) => Effect::Reverted,

@@ -18,7 +18,7 @@ use crate::limits::MAX_SCHEDULES;
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
 
-/// What is due at a given time.
+/// The work on rollback points that is due at a given time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PointsDue {
     /// Whether an [`ExpirePoints`](raft_kv_types::PointChange::ExpirePoints) would change anything.

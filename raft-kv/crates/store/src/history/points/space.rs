@@ -13,7 +13,8 @@ use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{SupersededVersion, decode, load_meta, meta, split_past, unescape};
 use crate::tables::{StateView, Table};
 
-/// What is known without a scan. All sizes are bytes of keys and values, as for the quota.
+/// The figures on space that are known without a scan. All sizes are bytes of keys and values, as
+/// for the quota.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointSpace {
     /// The maximum that all points together may keep.

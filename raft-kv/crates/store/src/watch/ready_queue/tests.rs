@@ -66,7 +66,9 @@ fn run(steps: &[Step]) -> Result<(), String> {
         match step {
             Step::Publish(keys) => {
                 let revision = hub.head() + 1;
-                keys.iter().for_each(|key| owed[*key as usize].push(revision));
+                for key in keys.iter() {
+                    owed[*key as usize].push(revision);
+                }
                 owed[8].push(revision);
                 for woken in hub.publish(vec![change(revision, keys)]) {
                     for stream in &mut streams {

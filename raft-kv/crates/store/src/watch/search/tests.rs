@@ -116,7 +116,7 @@ fn many_searches_cost_about_as_much_as_one() {
     assert!(records_read(KeyRange::key("k2"), 1) < 10, "a key that has not changed needs no pass");
 }
 
-/// What a read returns is in memory, although the hub would pass on only what is wanted.
+/// Everything that a read returns is held in memory, even if the hub would filter it out later.
 #[test]
 fn only_what_a_watcher_gets_is_loaded() {
     let mut bench = Bench::new();
@@ -127,7 +127,8 @@ fn only_what_a_watcher_gets_is_loaded() {
     let check = |request: WatchRequest, expect: &[(Revision, bool)]| {
         let query = Query { request, ..query(KeyRange::all(), 3, 4) };
         let changes = bench.view(|view| deliver(view, &[query])).remove(0).unwrap();
-        let has_previous = |it: &RevisionEvents| (it.revision, it.events[0].prev.is_some());
+        let has_previous =
+            |found: &RevisionEvents| (found.revision, found.events[0].prev.is_some());
         assert_eq!(Vec::from_iter(changes.iter().map(has_previous)), expect);
     };
     let plain = WatchRequest { range: KeyRange::key("k"), ..WatchRequest::default() };

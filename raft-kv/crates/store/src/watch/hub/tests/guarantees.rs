@@ -67,7 +67,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a watcher requested and what it received.
+/// A watcher's request, and the events that it received.
 struct WatcherLog {
     id: WatcherId,
     request: WatchRequest,
@@ -96,7 +96,9 @@ impl WatcherLog {
             });
 
             if !self.request.prev_kv {
-                events.iter_mut().for_each(|event| event.prev = None);
+                for event in events.iter_mut() {
+                    event.prev = None;
+                }
             }
             if !events.is_empty() {
                 owed.push(RevisionEvents { revision: change.revision, events });

@@ -13,7 +13,7 @@ tokio::task_local! {
     static CURRENT: Arc<Connection>;
 }
 
-/// What the requests of one connection share.
+/// The state that the requests on one connection share.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     pub(super) id: u64,

@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn the_count_is_exact_however_the_messages_arrive() {
-        let body = [example(), TxnRequest::default(), example()].map(|it| codec::encode(&it));
+        let body = [example(), TxnRequest::default(), example()].map(|txn| codec::encode(&txn));
         for at_once in [1, 2, 3, 7, 1000] {
             assert_eq!(counted(&body.concat(), at_once), 2 * 73);
         }

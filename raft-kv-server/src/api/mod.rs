@@ -69,8 +69,8 @@ impl Default for ApiOptions {
     }
 }
 
-/// What all services share: the member's client, its IDs, the budget for responses, metrics, and
-/// settings. It implements the services that need nothing else.
+/// The state that all services share: the member's client, its IDs, the budget for responses,
+/// metrics, and settings. It implements the services that need nothing else.
 #[derive(Clone, Debug)]
 pub struct EtcdApi {
     client: LocalMember,

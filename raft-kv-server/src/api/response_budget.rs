@@ -38,7 +38,7 @@ use super::response_stream::{EncodedBody, ResponseStream};
 use super::status::{status, with_shortened_text};
 
 /// Number of bytes that are passed to the transport at once.
-const SLICE: usize = 64 * 1024;
+const SLICE_BYTES: usize = 64 * 1024;
 /// How many times within the stall timeout the responses are checked for stalls.
 const STALL_CHECKS: u32 = 20;
 
@@ -400,13 +400,16 @@ impl ResponseBudget {
 
     /// Keeps as much of the held budget as `bytes` need, and releases the rest.
     pub fn shrink(&self, held: BudgetPermit, bytes: usize) -> BudgetPermit {
-        let Some(mut held) =
-            held.0.and_then(Arc::into_inner).filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES)
-        else {
+        if bytes <= UNCOUNTED_RESPONSE_BYTES {
+            return BudgetPermit::default();
+        }
+        let Some(mut held) = held.0.and_then(Arc::into_inner) else {
             return BudgetPermit::default();
         };
         held.bytes = held.bytes.min(bytes);
-        held.turns.iter_mut().for_each(|turn| turn.keep(bytes));
+        for turn in &mut held.turns {
+            turn.keep(bytes);
+        }
         BudgetPermit(Some(Arc::new(held)))
     }
 
@@ -532,7 +535,7 @@ impl BudgetedBody {
 
     /// The next slice of the data. It is copied, so that the rest can be freed independently.
     fn slice(send: &mut PendingSend) -> Frame<Bytes> {
-        let slice = Bytes::copy_from_slice(&send.rest.split_to(send.rest.len().min(SLICE)));
+        let slice = Bytes::copy_from_slice(&send.rest.split_to(send.rest.len().min(SLICE_BYTES)));
         if send.rest.is_empty() {
             send.rest = Bytes::new();
         }
@@ -577,7 +580,7 @@ impl http_body::Body for BudgetedBody {
         send.unread_since = Some(Instant::now());
 
         Poll::Ready(next.map(|frame| match frame.into_data() {
-            Ok(data) if data.len() > SLICE && send.connection.is_none() => {
+            Ok(data) if data.len() > SLICE_BYTES && send.connection.is_none() => {
                 send.rest = data;
                 Ok(Self::slice(&mut send))
             }

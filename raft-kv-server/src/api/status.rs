@@ -70,7 +70,7 @@ pub fn shortened(text: &str) -> Cow<'_, str> {
     format!("{beginning}...{end}").into()
 }
 
-/// What is sent in place of `status`, if its text has to be [`shortened`].
+/// Returns a replacement for `status` if its text has to be [`shortened`].
 pub fn with_shortened_text(status: &Status) -> Option<Status> {
     let Cow::Owned(text) = shortened(status.message()) else { return None };
     Some(Status::with_metadata(status.code(), text, status.metadata().clone()))

@@ -145,7 +145,7 @@ pub(super) fn txn_within(request: pb::TxnRequest, max_ops: usize) -> Converted<T
     };
 
     let list = |ops: Vec<pb::RequestOp>| -> Converted<Vec<TxnOp>> {
-        ops.into_iter().map(|one| op(one, left)).collect()
+        ops.into_iter().map(|request| op(request, left)).collect()
     };
     Ok(Txn {
         compares: request.compare.into_iter().map(compare).collect::<Converted<_>>()?,
@@ -258,7 +258,7 @@ pub fn txn_response(from: Header, response: TxnResponse) -> pb::TxnResponse {
 
 /// Whether the transaction has created a revision.
 fn changes(response: &TxnResponse) -> bool {
-    response.responses.iter().any(|one| match one {
+    response.responses.iter().any(|result| match result {
         TxnOpResponse::Range(_) => false,
         TxnOpResponse::Put(_) => true,
         TxnOpResponse::Delete(deleted) => deleted.deleted > 0,

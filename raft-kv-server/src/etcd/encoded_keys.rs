@@ -165,7 +165,7 @@ mod tests {
         ) {
             let header = Header { cluster: ClusterId(cluster), member: NodeId(member), revision, term };
             let mut encoded = EncodedKeys::default();
-            kvs.iter().for_each(|kv| encoded.add(kv.into()));
+            for kv in kvs.iter() { encoded.add(kv.into()); }
             prop_assert_eq!(encoded.first_key(), kvs.first_key());
             prop_assert_eq!(encoded.last_key(), kvs.last().map(|kv| (kvs.len(), &kv.key[..])));
             let message = finish(header, RangeResponse { kvs: encoded, more, count });

@@ -309,8 +309,9 @@ mod tests {
             let Ok(theirs) = tonic.clone().oneshot(request).await;
             let theirs = read(theirs).await;
 
-            let text =
-                |status: Option<Status>| status.map(|it| (it.code(), it.message().to_owned()));
+            let text = |status: Option<Status>| {
+                status.map(|status| (status.code(), status.message().to_owned()))
+            };
             assert_eq!(
                 (own.0, text(own.1)),
                 (theirs.0, text(theirs.1)),

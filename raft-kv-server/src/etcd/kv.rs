@@ -160,7 +160,7 @@ pub(super) enum RangeAnswer<K> {
 }
 
 fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
-    let bytes = |one: &TxnOpResponse| match one {
+    let bytes = |op_response: &TxnOpResponse| match op_response {
         TxnOpResponse::Range(range) => kvs_bytes(&range.kvs),
         TxnOpResponse::Put(put) => kvs_bytes(&put.prev),
         TxnOpResponse::Delete(delete) => kvs_bytes(&delete.prevs),

@@ -24,7 +24,7 @@ use crate::api::{EtcdApi, RpcResult, Sender};
 const MAX_CONCURRENT_RENEWALS: usize = 64;
 /// The error that sends a client to another member. It differs from etcd's text, which would make
 /// the Go client give up its leases; see [`departure`](crate::api::departure).
-const LEAVE: &str = "etcdserver: no leader at this member; renew at another one";
+const RENEW_ELSEWHERE: &str = "etcdserver: no leader at this member; renew at another one";
 /// Pause before a renewal is retried because the member was overloaded.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(20);
 
@@ -63,10 +63,14 @@ impl Lease for EtcdApi {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         self.check_learner(false)?;
-        // A brief election must not make the client give up its leases; see `LEAVE`.
+        // A brief election must not make the client give up its leases; see `RENEW_ELSEWHERE`.
         let checked = self.check_leader(Sender::of(&request));
         checked.map_err(|no_leader| {
-            if self.own_client().is_lagging() { no_leader } else { Status::unavailable(LEAVE) }
+            if self.own_client().is_lagging() {
+                no_leader
+            } else {
+                Status::unavailable(RENEW_ELSEWHERE)
+            }
         })?;
 
         let needs_leader = Sender::of(&request).needs_leader();
@@ -83,8 +87,10 @@ impl Lease for EtcdApi {
             // member that hears its leader but cannot reach it.
             timeout = 2 * self.election_timeout();
             let leaderless = self.leaderless(self.election_timeout() / 2);
-            departure =
-                first_of(departure, leaderless.map(|()| Status::unavailable(LEAVE)).boxed());
+            departure = first_of(
+                departure,
+                leaderless.map(|()| Status::unavailable(RENEW_ELSEWHERE)).boxed(),
+            );
         }
 
         let renewals = renewals(client, timeout, request.into_inner());

@@ -30,7 +30,7 @@ use crate::api::deadline::deadline_exceeded;
 use crate::api::response_budget::{self, Http1Connection, SendTracker};
 use crate::etcd::large_range::LargeRange;
 
-/// What happens to the service's request stream at the end of the request body.
+/// How the service's request stream behaves at the end of the request body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AtBodyEnd {
     /// The request stream is closed too.

@@ -20,7 +20,7 @@ use tonic::{Extensions, Request, Status};
 use crate::api::deadline::{self, TimedBody};
 use crate::api::request_memory::RequestMemory;
 
-const BOUNDS: Bounds = Bounds { bytes: MAX_JSON_REQUEST_BYTES, values: MAX_JSON_VALUES };
+const REQUEST_BOUNDS: Bounds = Bounds { bytes: MAX_JSON_REQUEST_BYTES, values: MAX_JSON_VALUES };
 /// The prefix that grpc-gateway removes from the names of headers with metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
@@ -77,13 +77,13 @@ pub async fn message<T: FromJson>(body: Body, within: Duration) -> Result<T, Sta
 
 /// Decodes the message in a complete body.
 pub fn decode<T: FromJson>(body: &[u8]) -> Result<T, Status> {
-    json::decode(body, BOUNDS).map_err(rejected)
+    json::decode(body, REQUEST_BOUNDS).map_err(rejected)
 }
 
 /// Reads a complete body, which must arrive `within` the given time.
 pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, Status> {
     let body = TimedBody::new(body, within);
-    let body = Limited::new(body, BOUNDS.bytes).collect().await.map_err(|error| {
+    let body = Limited::new(body, REQUEST_BOUNDS.bytes).collect().await.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             rejected(JsonError::TooLarge)
         } else {
@@ -124,13 +124,14 @@ impl Messages {
     /// Creates the reader for an unread body. Once a message has started, it must arrive `within`
     /// the given time. Messages that have been read are no longer charged to `memory`.
     pub fn of(body: Body, within: Duration, memory: Option<RequestMemory>) -> Self {
-        Self { body, splitter: Splitter::new(BOUNDS), is_finished: false, within, memory }
+        Self { body, splitter: Splitter::new(REQUEST_BOUNDS), is_finished: false, within, memory }
     }
 
     /// The next message, or `None` at the end.
     pub async fn next<T: FromJson>(&mut self) -> Option<Result<T, Status>> {
         let object = self.next_object().await?;
-        let message = object.and_then(|object| json::decode(&object, BOUNDS).map_err(rejected));
+        let message =
+            object.and_then(|object| json::decode(&object, REQUEST_BOUNDS).map_err(rejected));
         self.is_finished = message.is_err();
         Some(message)
     }

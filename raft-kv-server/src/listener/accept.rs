@@ -93,7 +93,7 @@ struct NewConnection {
     slot: ConnectionSlot,
 }
 
-/// What becomes of a connection after its handshake.
+/// The outcome for a connection after its handshake.
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 enum Admitted {
     Client(Client),
@@ -165,11 +165,11 @@ async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnectio
             tokio::spawn(serve(shared, client, changed));
         }
         Ok(Admitted::Enrollment(stream, _slot)) => {
-            let mut stage = shared.stage.clone();
+            let mut state = shared.state.clone();
             let served = Box::pin(enrollment::serve(shared.etcd.clone(), stream, from));
             tokio::select! {
                 _ = shared.enrollments.run(served) => {}
-                _ = stage.wait_for(|stage| !matches!(stage, ListenerState::Open)) => {}
+                _ = state.wait_for(|state| !matches!(state, ListenerState::Open)) => {}
             }
         }
         Err(fault) => {
@@ -203,7 +203,7 @@ async fn handshake(
     let failed = |error: io::Error| HandshakeError::from_io_error(&error);
     let begun = tokio::select! {
         begun = shared.handshakes.first_data(socket::readable(&stream)) => begun,
-        () = shared.needs_connection(Instant::now()) => {
+        () = shared.slot_is_needed(Instant::now()) => {
             let why = "the client sent nothing, and there are too many connections".to_owned();
             return Err(HandshakeError::of(TOO_MANY, why));
         }

@@ -70,7 +70,7 @@ pub(super) async fn serve(
         shared: &shared,
         peer: peer.as_ref(),
         changed,
-        stage: shared.stage.clone(),
+        state: shared.state.clone(),
         http1: http1.clone(),
         connected: Instant::now(),
         used: used.clone(),
@@ -123,7 +123,7 @@ fn reserve_window(
     (reserved.unwrap_or(limits::UNVERIFIED_WINDOW_BYTES), share)
 }
 
-/// What happens to an open connection.
+/// An event that affects an open connection.
 enum ConnectionChange {
     /// It is drained: the requests in progress may finish. A later call to
     /// [`ConnectionWatch::next`] reports when it must be closed.
@@ -138,7 +138,7 @@ struct ConnectionWatch<'a> {
     peer: Option<&'a HttpsPeer>,
     /// Changes of the trusted certificates.
     changed: watch::Receiver<u64>,
-    stage: watch::Receiver<ListenerState>,
+    state: watch::Receiver<ListenerState>,
     http1: Arc<Http1Connection>,
     connected: Instant,
     /// Whether the client has sent a request.
@@ -153,7 +153,7 @@ impl ConnectionWatch<'_> {
         loop {
             let recheck = tokio::time::sleep(self.until_recheck());
             tokio::select! {
-                _ = self.stage.changed() => match *self.stage.borrow_and_update() {
+                _ = self.state.changed() => match *self.state.borrow_and_update() {
                     ListenerState::Open => {}
                     ListenerState::Draining => return ConnectionChange::Drain,
                     ListenerState::Closed => return ConnectionChange::Close,
@@ -162,7 +162,7 @@ impl ConnectionWatch<'_> {
                 () = recheck => {}
                 () = self.http1.aborted() => return ConnectionChange::Close,
                 () = sleep_until_some(self.close_at) => return ConnectionChange::Close,
-                () = self.shared.needs_connection(self.connected), if self.close_at.is_none() => {
+                () = self.shared.slot_is_needed(self.connected), if self.close_at.is_none() => {
                     // Close only unused connections. Their clients can reconnect when they have a
                     // request.
                     if self.used.load(Ordering::Relaxed) {

@@ -40,16 +40,20 @@ pub(super) enum ListenerState {
 
 /// The services, limits and budgets that all connections of a listener share.
 pub(super) struct ListenerContext {
+    /// The current roots and revocations, against which client certificates are checked.
     pub(super) trust: LiveTrust,
     pub(super) tls: Arc<ServerConfig>,
-    /// For the clients that ask for [`ENROLLMENT_NAME`].
+    /// The TLS configuration for clients that connect in order to enroll. They have no certificate
+    /// yet, and identify themselves by requesting a special server name.
     pub(super) enrollment_tls: Arc<ServerConfig>,
     pub(super) etcd: EtcdApi,
     pub(super) policy: ClientPolicy,
+    /// The maximum number of concurrent HTTP/2 streams on one connection.
     pub(super) max_streams: u32,
     /// Serves the most frequent calls. `grpc` serves all others.
     pub(super) keys: Arc<KeyCalls>,
     pub(super) grpc: axum::Router,
+    /// The routes of `WorkerService`, which only workers may call.
     pub(super) workers: axum::Router,
     pub(super) certificates: axum::Router,
     pub(super) own: Arc<OwnServices>,
@@ -57,41 +61,45 @@ pub(super) struct ListenerContext {
     pub(super) metrics: Arc<Metrics>,
     #[cfg(feature = "otlp")]
     pub(super) tracer: Option<Tracer>,
-    pub(super) stage: watch::Receiver<ListenerState>,
+    /// Tells the connections when the listener drains or closes.
+    pub(super) state: watch::Receiver<ListenerState>,
+    /// Limits the number of open connections, in total and per address.
     pub(super) connections: ConnectionSlots,
     /// The share of those connections that workers can use.
     pub(super) worker_connections: Arc<FairBudget<NodeId>>,
     /// The memory for requests in progress, except workers' requests.
     pub(super) requests: Arc<RequestMemoryBudget>,
-    /// For the calls that stay open for as long as their clients like, such as watches.
+    /// The memory for calls that stay open indefinitely, such as watches.
     pub(super) streams: Arc<RequestMemoryBudget>,
+    /// The memory for workers' requests in progress.
     pub(super) worker_requests: Arc<RequestMemoryBudget>,
     pub(super) pool: Arc<MemoryPool>,
     pub(super) known: KnownSources,
+    /// Limits the number of concurrent TLS handshakes.
     pub(super) handshakes: HandshakeQueue,
     /// Anyone can open an enrollment connection, so these connections displace only each other.
     pub(super) enrollments: ConnectionStage,
     /// Notifies connections that a client was refused because there are too many.
     pub(super) exhausted: Notify,
-    /// When they were last notified.
+    /// When `exhausted` was last notified.
     pub(super) notified: Mutex<Option<Instant>>,
 }
 
-/// What a connection has taken of the limits that it shares with other connections.
+/// A connection's share of the listener's limits. Dropping it releases that share.
 pub(super) struct ClientSlots {
     _slot: ConnectionSlot,
     pub(super) memory: ConnectionMemory,
     /// Its part of the connections for workers, if it belongs to a worker.
-    _of_worker: Option<BudgetShare<NodeId>>,
+    _worker_share: Option<BudgetShare<NodeId>>,
 }
 
 impl ListenerContext {
-    /// Completes when connections have run out, and an unused connection that was opened at `begun`
+    /// Completes when connections have run out, and an unused connection that was opened at `opened_at`
     /// is old enough to be closed.
-    pub(super) async fn needs_connection(&self, begun: Instant) {
+    pub(super) async fn slot_is_needed(&self, opened_at: Instant) {
         loop {
             self.exhausted.notified().await;
-            if begun.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT {
+            if opened_at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT {
                 return;
             }
         }
@@ -125,18 +133,19 @@ impl ListenerContext {
         };
 
         if peer.role != Role::Worker {
-            return Ok(ClientSlots { _slot: slot, memory, _of_worker: None });
+            return Ok(ClientSlots { _slot: slot, memory, _worker_share: None });
         }
 
         // Limit each worker's connections. Each connection lengthens the pause between two checks
         // of all connections, and that pause delays the removal of a node.
-        let is_within_limit = |_: &_| {
-            self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER
-        };
-        let of_worker = self.worker_connections.try_take(peer.node, 1).filter(is_within_limit);
-        let of_worker = of_worker.ok_or_else(|| {
-            refused("there are too many connections of workers, or too many of this one")
-        })?;
-        Ok(ClientSlots { _slot: slot, memory, _of_worker: Some(of_worker) })
+        let worker_share = self.worker_connections.try_take(peer.node, 1);
+        let is_within_limit =
+            self.worker_connections.used_by(peer.node) <= limits::MAX_CONNECTIONS_PER_WORKER;
+        if worker_share.is_none() || !is_within_limit {
+            return Err(refused(
+                "there are too many connections of workers, or too many of this one",
+            ));
+        }
+        Ok(ClientSlots { _slot: slot, memory, _worker_share: worker_share })
     }
 }

@@ -74,7 +74,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ClientListener {
     addr: SocketAddr,
-    stage: watch::Sender<ListenerState>,
+    state: watch::Sender<ListenerState>,
     connections: ConnectionSlots,
     /// The tasks that run as long as the listener is open.
     tasks: BackgroundTasks,
@@ -113,7 +113,7 @@ impl ClientListener {
     pub async fn close(mut self) {
         self.tasks.abort();
 
-        self.stage.send_replace(ListenerState::Draining);
+        self.state.send_replace(ListenerState::Draining);
 
         let drained = async {
             while self.connections.used() > 0 {
@@ -121,7 +121,7 @@ impl ClientListener {
             }
         };
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
-        self.stage.send_replace(ListenerState::Closed);
+        self.state.send_replace(ListenerState::Closed);
     }
 }
 
@@ -217,7 +217,7 @@ impl ListenerBuilder {
 
         let json_api =
             if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
-        let (stage, _) = watch::channel(ListenerState::Open);
+        let (state, _) = watch::channel(ListenerState::Open);
         let pool = etcd.own_client().memory_pool();
         let fitting = (pool.sizes.connections + pool.sizes.spare) / limits::CLIENT_CONNECTION_BYTES;
         let max_connections =
@@ -252,7 +252,7 @@ impl ListenerBuilder {
             tracer: etcd.tracer().cloned(),
             metrics: etcd.metrics().clone(),
             pages: pages::router(etcd, recent, json_api),
-            stage: stage.subscribe(),
+            state: state.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
             requests: RequestMemoryBudget::new(pool.requests.clone()),
@@ -270,14 +270,14 @@ impl ListenerBuilder {
 
         let accepting = sockets.into_iter().map(|socket| accept(shared.clone(), socket));
         tasks.serve("client-listener", join_all(accepting).map(drop));
-        Ok(ClientListener { addr, stage, connections, tasks })
+        Ok(ClientListener { addr, state, connections, tasks })
     }
 }
 
 impl Drop for ClientListener {
     fn drop(&mut self) {
         self.tasks.abort();
-        self.stage.send_replace(ListenerState::Closed);
+        self.state.send_replace(ListenerState::Closed);
     }
 }
 

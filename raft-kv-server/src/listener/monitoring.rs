@@ -41,7 +41,7 @@ pub struct MonitoringListener {
     tasks: Option<BackgroundTasks>,
 }
 
-/// What the listeners serve now.
+/// The pages that the listeners currently serve.
 struct Pages {
     router: Mutex<Router>,
     /// `None` without TLS.
@@ -147,7 +147,10 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
             reason = "the task serves one connection, and a failure closes it"
         )]
         tokio::spawn(async move {
-            let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());
+            let tls = match &pages.tls {
+                Some(tls) if with_tls => Some(tls.lock().clone()),
+                _ => None,
+            };
             let served = tokio::time::timeout(PROBE_CONNECTION_TIMEOUT, serve(&pages, stream, tls));
             let failed = match connections.run(served).await {
                 Ok(Ok(Ok(()))) => return,

@@ -122,7 +122,8 @@ impl RequestRouter {
 
     fn target(&self, is_grpc: bool, path: &str) -> RequestTarget {
         let role = self.certificate.identity().role;
-        match self.shared.own.find(role, path).filter(|_| is_grpc) {
+        let own_service = if is_grpc { self.shared.own.find(role, path) } else { None };
+        match own_service {
             Some(Access::Granted(service)) => RequestTarget::Own(service),
             Some(Access::Denied) => RequestTarget::Rejected,
             None => request_target(role, is_grpc, path),
@@ -254,14 +255,14 @@ fn stays_open(path: &str) -> bool {
 
 /// Logs that a stream was refused, and returns the error for its caller.
 fn too_many_streams(caller: NodeId, path: &str) -> Status {
-    const WHY: &str = "too many open streams for the memory of this member; close some, put \
+    const TOO_MANY_STREAMS: &str = "too many open streams for the memory of this member; close some, put \
                        several watches on one stream, or raise the setting `memory`";
     static REFUSED: LogLimit = LogLimit::new();
 
     if let Some(omitted) = REFUSED.admit() {
-        tracing::warn!(%caller, path, omitted, "{WHY}");
+        tracing::warn!(%caller, path, omitted, "{TOO_MANY_STREAMS}");
     }
-    Status::unavailable(WHY)
+    Status::unavailable(TOO_MANY_STREAMS)
 }
 
 /// The response to a request that can't be served now.
@@ -332,7 +333,9 @@ mod tests {
 
         // Workers have a budget of their own.
         let services = files.file.iter().flat_map(|file| &file.service);
-        let methods = services.filter(|it| it.name() != "WorkerService").flat_map(|it| &it.method);
+        let methods = services
+            .filter(|service| service.name() != "WorkerService")
+            .flat_map(|service| &service.method);
         for method in methods.filter(|method| method.server_streaming()) {
             let name = method.name();
             assert_ne!(stays_open(name), ENDING.contains(&name), "{name}");

@@ -118,7 +118,7 @@ pub struct Socket {
     pub(super) protocols: Protocols,
 }
 
-/// What the connections of a socket carry.
+/// The protocols that a socket's connections may use.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Protocols {
     pub tls: bool,

@@ -127,24 +127,28 @@ fn controllers(registry: &mut Registry, all: &[ControllerStatus]) {
         all: &[ControllerStatus],
         metric: impl Fn(&ControllerStatus) -> M,
     ) -> Labeled<[(&'static str, String); 1], M> {
-        Labeled(all.iter().map(|one| ([("controller", one.name.clone())], metric(one))).collect())
+        Labeled(
+            all.iter()
+                .map(|controller| ([("controller", controller.name.clone())], metric(controller)))
+                .collect(),
+        )
     }
 
-    let depths = each(all, |one| ConstGauge::new(one.queue_depth as i64));
+    let depths = each(all, |controller| ConstGauge::new(controller.queue_depth as i64));
     registry.register(
         "raft_kv_controller_queue_depth",
         "Number of keys that wait for a controller",
         depths,
     );
 
-    let durations = each(all, |one| Durations(one.durations.clone()));
+    let durations = each(all, |controller| Durations(controller.durations.clone()));
     registry.register(
         "raft_kv_controller_reconcile_duration_seconds",
         "Time that a controller takes for a key",
         durations,
     );
 
-    let errors = each(all, |one| ConstCounter::new(one.errors));
+    let errors = each(all, |controller| ConstCounter::new(controller.errors));
     registry.register(
         "raft_kv_controller_reconcile_errors",
         "Number of calls of a controller that have failed",

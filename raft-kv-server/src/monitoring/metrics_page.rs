@@ -91,14 +91,14 @@ pub(super) fn response(page: String) -> Response {
 fn memory(registry: &mut Registry, limit: Memory, shares: &[MemoryUse]) {
     gauge(registry, "raft_kv_memory_limit_bytes", "The member's setting `memory`", limit.0);
 
-    let series = |one: &MemoryUse, bytes: usize| {
-        ([("share", one.share.name())], ConstGauge::new(bytes as u64))
+    let series = |usage: &MemoryUse, bytes: usize| {
+        ([("share", usage.share.name())], ConstGauge::new(bytes as u64))
     };
-    let sizes = shares.iter().map(|one| series(one, one.size));
+    let sizes = shares.iter().map(|share| series(share, share.size));
     let help = "Size of each share of the member's memory in bytes";
     registry.register("raft_kv_memory_share_bytes", help, Labeled(sizes.collect()));
 
-    let used = shares.iter().filter_map(|one| Some(series(one, one.used?)));
+    let used = shares.iter().filter_map(|share| Some(series(share, share.used?)));
     let help = "Bytes that each measured share uses, including what it has borrowed from the share \
                 `spare`";
     registry.register("raft_kv_memory_used_bytes", help, Labeled(used.collect()));
@@ -291,8 +291,9 @@ fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
         ),
     ] {
         gauge(registry, name, help, all.len());
-        let (done, bytes) =
-            all.iter().fold((0, 0), |(done, bytes), one| (done + one.done, bytes + one.bytes));
+        let (done, bytes) = all
+            .iter()
+            .fold((0, 0), |(done, bytes), transfer| (done + transfer.done, bytes + transfer.bytes));
         gauge(registry, format!("{name}_bytes"), "Total size of these snapshots in bytes", bytes);
         gauge(
             registry,

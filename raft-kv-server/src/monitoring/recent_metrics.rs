@@ -19,7 +19,7 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: six hours.
 const MAX_SAMPLES: usize = 6 * 360;
 
-/// What a member has measured since the previous sample. Durations are in seconds, rounded up to a
+/// A member's measurements since the previous sample. Durations are in seconds, rounded up to a
 /// bucket boundary, and are `None` if nothing was measured.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
@@ -171,7 +171,9 @@ mod tests {
     #[test]
     fn old_samples_are_removed() {
         let recent = RecentMetrics::default();
-        (0..=MAX_SAMPLES as i64).for_each(|time| recent.add(Sample { time, ..Sample::default() }));
+        for time in 0..=MAX_SAMPLES as i64 {
+            recent.add(Sample { time, ..Sample::default() });
+        }
         let samples: Vec<Sample> = serde_json::from_str(&recent.to_json()).unwrap();
         assert_eq!(samples.len(), MAX_SAMPLES);
         assert_eq!(samples[0].time, 1);

@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// How long a result is reused.
-const VALIDITY: Duration = Duration::from_millis(500);
+const MAX_RESULT_AGE: Duration = Duration::from_millis(500);
 
 /// The most recent result of an operation that is expensive compared with requesting it.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl<T: Clone> SharedResult<T> {
     pub(super) async fn get(&self, work: impl Future<Output = T>) -> T {
         let mut last = self.0.lock().await;
         if let Some((at, result)) = &*last
-            && at.elapsed() < VALIDITY
+            && at.elapsed() < MAX_RESULT_AGE
         {
             return result.clone();
         }
@@ -49,7 +49,7 @@ mod tests {
             let (result, runs) = (result.clone(), runs.clone());
             tokio::spawn(async move {
                 let work = async {
-                    tokio::time::sleep(3 * VALIDITY).await;
+                    tokio::time::sleep(3 * MAX_RESULT_AGE).await;
                     runs.fetch_add(1, Ordering::Relaxed) + 1
                 };
                 result.get(work).await
@@ -57,7 +57,7 @@ mod tests {
         };
 
         let interrupted = get();
-        tokio::time::sleep(VALIDITY).await;
+        tokio::time::sleep(MAX_RESULT_AGE).await;
         interrupted.abort();
 
         for expect in [1, 2] {
@@ -65,7 +65,7 @@ mod tests {
             for caller in callers {
                 assert_eq!(caller.await.unwrap(), expect);
             }
-            tokio::time::sleep(VALIDITY).await;
+            tokio::time::sleep(MAX_RESULT_AGE).await;
         }
     }
 }

@@ -374,7 +374,8 @@ async fn reported(
     let statuses = statuses.ok_or(SessionEnd::Why(SessionEndReason::ProtocolError))?;
 
     let reported = handle.report(statuses).await?;
-    let reported = reported.into_iter().map(|one| worker_messages::reported(one).into()).collect();
+    let reported =
+        reported.into_iter().map(|report| worker_messages::reported(report).into()).collect();
     Ok(ManagerMessage::Acknowledged(ReportAck { number, results: reported }))
 }
 

@@ -92,7 +92,9 @@ pub fn escape(bytes: &[u8]) -> String {
                 }
             }
         }
-        chunk.invalid().iter().for_each(|byte| push_hex(&mut out, *byte));
+        for byte in chunk.invalid().iter() {
+            push_hex(&mut out, *byte);
+        }
     }
     out
 }

@@ -33,7 +33,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before another attempt. It is long enough for a member to finish replacing its
 /// certificate files.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The members to connect to, and the certificate to present.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,10 +79,10 @@ pub async fn info_after_election(
     let deadline = Instant::now() + if timeout.is_some() { Duration::ZERO } else { LEADER_TIMEOUT };
     loop {
         let info = ask().await?;
-        if info.leader.is_some() || Instant::now() + PAUSE >= deadline {
+        if info.leader.is_some() || Instant::now() + RETRY_DELAY >= deadline {
             return Ok(info);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -261,8 +261,10 @@ async fn wait_for_cluster(
         let is_temporary = |failure: &Failure| is_starting || failure.kind == Kind::NotDone;
 
         match timeout_at(deadline, connect()).await {
-            Ok(Err(failure)) if is_temporary(&failure) && Instant::now() + PAUSE < deadline => {
-                sleep(PAUSE).await;
+            Ok(Err(failure))
+                if is_temporary(&failure) && Instant::now() + RETRY_DELAY < deadline =>
+            {
+                sleep(RETRY_DELAY).await;
             }
             Ok(connected) => break connected?,
             Err(_) => {
@@ -281,10 +283,10 @@ async fn wait_for_cluster(
             Err(_) if has_no_leader => {}
             _ => break,
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + RETRY_DELAY >= deadline {
             return Err(Error::NotDone(NotDone::NoLeader).into());
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 
     // For the same reason, give the request some time even if the timeout has nearly expired.
@@ -315,7 +317,7 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
     let client = match connect(credentials).await {
         // During a CA rotation, the files can be newer or older than what the member uses.
         Err(Error::Rejected(why)) if why.needs_new_credentials() => {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             connect(load_credentials(identity)?).await
         }
         connected => connected,
@@ -443,7 +445,7 @@ fn plan_from(
 
     let has_no_files = cacert.is_none() && cert.is_none() && key.is_none();
     let data_dir = set(DATA_DIR_VARIABLE).map(PathBuf::from).or(default_data_dir);
-    if let Some(data_dir) = data_dir.filter(|_| has_no_files) {
+    if has_no_files && let Some(data_dir) = data_dir {
         let endpoints = endpoints.unwrap_or_default();
         return Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member(data_dir) });
     }

@@ -10,7 +10,8 @@ use raft_kv::repair::StorageFailure;
 use raft_kv::{DataDirError, Error, NotDone, Rejection, StartError, Unknown};
 use serde::Serialize;
 
-/// What a failure means for the caller. It determines the exit code and the `kind` in JSON.
+/// The category of a failure, which tells the caller how to react. It determines the exit code and
+/// the `kind` in JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// The request was rejected; nothing was changed.
@@ -59,7 +60,7 @@ impl Kind {
 /// Why a command failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// What the failure means for the caller.
+    /// The category of the failure.
     pub kind: Kind,
     /// What failed, why, and what to do.
     pub message: String,

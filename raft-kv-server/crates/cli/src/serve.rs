@@ -95,7 +95,7 @@ async fn run(mut settings: Settings, output: &mut Output) -> Result<(), Failure>
     let unlock_key = unlock_key(&settings, is_new)?;
     // Standard input can be read only once, so the key is kept for a restart.
     let is_from_input = settings.unlock_key_file.as_deref().is_some_and(is_standard_stream);
-    let key_from_input = unlock_key.clone().filter(|_| is_from_input);
+    let key_from_input = if is_from_input { unlock_key.clone() } else { None };
 
     let started = if is_new {
         start_new_member(&settings, unlock_key, &monitoring, &mut signals).await?

@@ -5,7 +5,9 @@ pub fn escape_hidden(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
         if hidden(character) && !matches!(character, '\n' | '\t') {
-            character.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_hex(&mut out, byte));
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                push_hex(&mut out, byte);
+            }
         } else {
             out.push(character);
         }

@@ -51,7 +51,9 @@ fn sample() -> Vec<StateRecord> {
 
 fn write(records: &[StateRecord]) -> Vec<u8> {
     let pass = |mut writer: EtcdWriter| {
-        records.iter().for_each(|record| writer.add(record.clone()).unwrap());
+        for record in records.iter() {
+            writer.add(record.clone()).unwrap();
+        }
         writer.finish(REVISION, true).unwrap()
     };
     let layout = pass(EtcdWriter::new(None).unwrap());

@@ -26,7 +26,7 @@ const CONF_CHANGE: i32 = 1;
 /// etcd.
 const V2_KEYS: &str = "1";
 
-/// What the log says about its member.
+/// The member's state at the end of its write-ahead log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WalEnd {
     /// The ID of the member that wrote it.
@@ -156,21 +156,22 @@ struct V2Request {
 }
 
 impl V2Request {
-    const WRITES: [&str; 2] = ["PUT", "POST"];
-    const OTHERS: [&str; 5] = ["DELETE", "QGET", "GET", "HEAD", "SYNC"];
+    const WRITE_METHODS: [&str; 2] = ["PUT", "POST"];
+    const OTHER_METHODS: [&str; 5] = ["DELETE", "QGET", "GET", "HEAD", "SYNC"];
 
     /// Decodes a v2 request, which is either the whole entry or wrapped in a [`Request`].
     fn of(data: &Bytes) -> Option<Self> {
         let decode = |data: Bytes| {
             let request = Self::decode(data).ok()?;
-            let mut methods = Self::WRITES.into_iter().chain(Self::OTHERS);
+            let mut methods = Self::WRITE_METHODS.into_iter().chain(Self::OTHER_METHODS);
             methods.any(|method| method == request.method).then_some(request)
         };
         decode(data.clone()).or_else(|| decode(Request::decode(data.clone()).ok()?.v2?))
     }
 
     fn writes_key(&self) -> bool {
-        Self::WRITES.contains(&self.method.as_str()) && self.path.split('/').nth(1) == Some(V2_KEYS)
+        Self::WRITE_METHODS.contains(&self.method.as_str())
+            && self.path.split('/').nth(1) == Some(V2_KEYS)
     }
 }
 

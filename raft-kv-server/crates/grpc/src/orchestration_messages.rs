@@ -23,7 +23,7 @@ use crate::raftkv::{
 type Read<T> = Result<T, Rejection>;
 
 /// The metadata key under which a status carries the encoded [`Error`].
-const ERROR: &str = "raft-kv-error-bin";
+const ERROR_METADATA_KEY: &str = "raft-kv-error-bin";
 /// A longer error is omitted from the metadata, because many clients accept only 8 KiB of it.
 /// Errors get this long only when they quote their request.
 const MAX_ERROR_BYTES: usize = 2048;
@@ -44,7 +44,7 @@ pub fn with_error(mut status: Status, error: &Error) -> Status {
     let metadata = status.metadata_mut();
     let encoded = error.to_bytes();
     if encoded.len() <= MAX_ERROR_BYTES {
-        metadata.insert_bin(ERROR, MetadataValue::from_bytes(&encoded));
+        metadata.insert_bin(ERROR_METADATA_KEY, MetadataValue::from_bytes(&encoded));
     }
     metadata.insert("raft-kv-outcome", MetadataValue::from_static(outcome));
     metadata.insert("raft-kv-reason", name.parse().expect("letters and digits are valid metadata"));
@@ -54,7 +54,7 @@ pub fn with_error(mut status: Status, error: &Error) -> Status {
 /// Returns the error that [`with_error`] attached, or `None` if the call failed outside the
 /// service.
 pub fn to_error(status: &Status) -> Option<Error> {
-    let encoded = status.metadata().get_bin(ERROR)?.to_bytes().ok()?;
+    let encoded = status.metadata().get_bin(ERROR_METADATA_KEY)?.to_bytes().ok()?;
     Some(Error::from_bytes(encoded.clone()).unwrap_or_else(|_| Error::of_newer_build(&encoded)))
 }
 
@@ -180,7 +180,7 @@ pub fn to_status(status: Option<TaskStatusMessage>) -> Read<TaskStatus> {
 /// # Errors
 /// [`Rejection::Invalid`] for an invalid ID.
 pub fn to_node(id: &str) -> Read<NodeId> {
-    let number = u64::from_str_radix(id, 16).ok().filter(|_| id.len() <= 16);
+    let number = if id.len() <= 16 { u64::from_str_radix(id, 16).ok() } else { None };
     number
         .map(NodeId)
         .ok_or_else(|| Rejection::invalid("node", format!("{id:?} is not a hexadecimal ID")))
@@ -459,7 +459,9 @@ mod tests {
             let mut encoded = known.to_bytes().to_vec();
             *encoded.last_mut().unwrap() = u8::MAX;
             let mut status = Status::unavailable("");
-            status.metadata_mut().insert_bin(ERROR, MetadataValue::from_bytes(&encoded));
+            status
+                .metadata_mut()
+                .insert_bin(ERROR_METADATA_KEY, MetadataValue::from_bytes(&encoded));
             to_error(&status).unwrap()
         };
         assert!(matches!(with_new_reason(Rejection::EmptyKey.into()), Error::Rejected(_)));

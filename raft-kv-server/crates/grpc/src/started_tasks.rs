@@ -15,7 +15,7 @@ use raft_kv_orchestration::{
     CLAIM_LABEL, Claim, ObjectKey, TaskReport, TaskState, TaskStatus, spec_digest,
 };
 
-/// What has changed for a worker, and what it must do.
+/// The changes to a worker's tasks, and the actions that the worker must take.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changes {
     /// IDs of the tasks to start now. No task is listed twice, not even after a restart.
@@ -67,7 +67,7 @@ struct StartedTask {
     told: Told,
 }
 
-/// What this process has told its program about a task.
+/// The last thing that this process told its program about a task.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Told {
     Nothing,
@@ -83,7 +83,8 @@ impl StartedTask {
             created: Some(task.created),
             service: task.service.clone(),
             slot: task.slot,
-            spec_digest: claimed.map_or_else(|| spec_digest(&task.spec), |(_, it)| it.clone()),
+            spec_digest: claimed
+                .map_or_else(|| spec_digest(&task.spec), |(_, digest)| digest.clone()),
             state: TaskState::Assigned,
         };
         Self { claim, told }
@@ -141,7 +142,9 @@ impl StartedTasks {
     }
 
     fn advance(&mut self, id: &str, state: TaskState) {
-        if let Some(task) = self.started.get_mut(id).filter(|_| state < TaskState::Remove) {
+        if state < TaskState::Remove
+            && let Some(task) = self.started.get_mut(id)
+        {
             task.claim.state = task.claim.state.max(state);
         }
     }
@@ -149,7 +152,9 @@ impl StartedTasks {
     /// Lists the tasks that are gone, or whose ID now stands for another task, in `changes`.
     fn remove_missing(&mut self, changes: &mut Changes, tasks: &BTreeMap<String, AssignedTask>) {
         let exists = |id: &String, created: Option<SystemTime>| {
-            tasks.get(id).is_some_and(|task| created.is_none_or(|it| it == task.created))
+            tasks
+                .get(id)
+                .is_some_and(|task| created.is_none_or(|expected| expected == task.created))
         };
         let started = self.started.iter().map(|(id, task)| (id, task.claim.created));
         let known = self.known.iter().map(|(id, created)| (id, Some(*created)));
@@ -240,8 +245,8 @@ mod tests {
 
     use super::*;
 
-    /// What a worker does after a complete update with the task `t` in its desired and reported
-    /// state, or without it.
+    /// Returns a worker's actions after a complete update that either contains the task `t`, with
+    /// its desired and reported state, or omits it.
     fn after(started: &mut StartedTasks, states: Option<(TaskState, TaskState)>) -> &'static str {
         let task = |(desired, reported)| AssignedTask {
             desired,

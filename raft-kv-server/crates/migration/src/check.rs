@@ -23,11 +23,12 @@ const SPARE_BYTES: u64 = 256 * 1024 * 1024;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ConversionCheck {
-    /// What the snapshot would be converted into; `None` if the trial conversion failed.
+    /// The cluster that the snapshot would be converted into, or `None` if the trial conversion
+    /// failed.
     pub converted: Option<ClusterFromEtcd>,
     /// The problems that would make the conversion fail, each with its remedy.
     pub problems: Vec<String>,
-    /// What would be different after the conversion.
+    /// The ways in which the cluster would differ after the conversion.
     pub warnings: Vec<String>,
 }
 

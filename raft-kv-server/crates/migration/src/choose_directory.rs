@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use raft_kv_types::{Revision, wire_struct};
 
-/// What a member tells the other members about its etcd data directory.
+/// A summary of a member's etcd data directory, which it sends to the other members.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EtcdDirectory {
     /// The sorted addresses of all members.

@@ -33,10 +33,10 @@ use crate::restore::stage_database;
 use crate::snapshot::{EtcdMember, EtcdProcess, EtcdSnapshot, log_end, members_of, v2_warning};
 
 /// The pause between two rounds of questions to the other members.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member keeps responding after it has refused the conversion, so that the other
 /// members can report the reason too.
-const LINGER: Duration = Duration::from_secs(10);
+const LINGER_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 /// How long a majority of restored members waits for the remaining members. A member that arrives
 /// later must join with an empty directory.
 const WAIT_FOR_RESTORED: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ pub async fn convert_etcd_directory(
         && has_other_members
     {
         tracing::error!("{}", error.to_string().lines().next().unwrap_or_default());
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(LINGER_AFTER_REFUSAL).await;
     }
     peers.close().await;
     converted
@@ -154,7 +154,9 @@ impl Conversion {
         let is_shared = etcd_members.len() > 1 && !is_alone;
         let mut members = BTreeSet::from([self.addr.clone()]);
         if !is_shared {
-            members.extend(listed_members(&self.config).iter().filter(|_| !is_alone).cloned());
+            if !is_alone {
+                members.extend(listed_members(&self.config).iter().cloned());
+            }
         } else if known_as != self.addr {
             return Err(self.refusal(&format!(
                 "the others know this member at {known_as}, but it advertises {}",
@@ -202,7 +204,7 @@ impl Conversion {
             let is_enough = missing.is_empty() || (is_restored && has_waited);
             if !is_enough {
                 log.write(|| self.describe_wait(&missing));
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
 
@@ -224,7 +226,7 @@ impl Conversion {
                     peers.describe(own.to_bytes());
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
 
@@ -244,7 +246,7 @@ impl Conversion {
             if all.iter().all(|(addr, directory)| *addr == chosen || directory.is_put_aside) {
                 return self.data_dir.commit(&members);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::choose_directory::EtcdDirectory;
 use crate::errors::{failed, invalid_backup};
 
-/// What a snapshot in etcd's format contains.
+/// A summary of the content of a snapshot in etcd's format.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "format", rename = "etcd")]
 pub struct EtcdSummary {
@@ -81,7 +81,7 @@ impl EtcdSnapshot {
         Ok(Self { location, reader, summary })
     }
 
-    /// What it contains.
+    /// Returns a summary of the content.
     pub fn summary(&self) -> &EtcdSummary {
         &self.summary
     }

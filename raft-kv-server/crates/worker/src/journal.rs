@@ -57,7 +57,7 @@ enum State {
     },
 }
 
-/// What has happened to a [`Journal`].
+/// An event that a [`Journal`] reports.
 pub enum JournalEvent {
     /// A write has succeeded, failed or timed out. [`Journal::problem`] says which.
     Outcome,

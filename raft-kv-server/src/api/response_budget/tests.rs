@@ -92,7 +92,7 @@ async fn body_keeps_its_budget_until_the_next_poll() {
         bytes(vec![7; 100 * KIB].into(), Some(budget.tracker(budget.take(100 * KIB).await)));
     assert_eq!(http_body::Body::size_hint(&whole).exact(), Some(100 * KIB as u64));
     let first = whole.frame().await.unwrap().unwrap().into_data().unwrap();
-    assert_eq!(first.len(), SLICE);
+    assert_eq!(first.len(), SLICE_BYTES);
     assert_eq!(budget.free(), MIB - 100 * KIB);
     assert!(!http_body::Body::is_end_stream(&whole));
     whole.frame().await.unwrap().unwrap();

@@ -34,9 +34,9 @@ async fn point_is_created_compared_and_restored() {
         assert_eq!(part.from, 2);
         assert_eq!(part.to, 4);
         counts = (counts.0 + part.created, counts.1 + part.changed, counts.2 + part.deleted);
-        keys.extend(
-            part.differences.into_iter().map(|it| (it.key, it.then.is_some(), it.now.is_some())),
-        );
+        keys.extend(part.differences.into_iter().map(|difference| {
+            (difference.key, difference.then.is_some(), difference.now.is_some())
+        }));
     }
     assert_eq!(keys, [("a".into(), true, true), ("b".into(), false, true)]);
     assert_eq!(counts, (1, 1, 0));

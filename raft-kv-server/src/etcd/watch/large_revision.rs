@@ -105,7 +105,9 @@ impl LargeRevision<'_> {
 
         let mut bytes = 0;
         let mut next = Some(0);
-        while let Some(number) = next.filter(|_| bytes <= limit) {
+        while let Some(number) = next
+            && bytes <= limit
+        {
             let part = self.read(number).await?;
             next = part.next;
             bytes += only_events(part.events).encoded_len();

@@ -20,7 +20,7 @@ pub(super) const QUEUED_RESPONSES: usize = 1;
 /// An encoded gRPC message or a piece of one, with its budget.
 type Queued = (Result<Bytes, Status>, BudgetPermit);
 
-/// What the reader of a queue accepts.
+/// The form of messages that the reader of a queue accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Framing {
     /// A stream of bytes, as gRPC does.

@@ -26,7 +26,7 @@ use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status;
 
-/// What a stream waits for besides requests and events.
+/// The conditions, other than requests and events, that a stream waits for.
 pub(super) struct EndConditions {
     pub(super) departure: Departure,
     /// Signals each change to users, roles or permissions.

@@ -46,7 +46,7 @@ impl StreamBudget {
     /// Waits until the next watcher in the queue has been granted its budget, and returns its ID.
     /// This function is cancel safe.
     pub(super) async fn next_ready(&mut self) -> i64 {
-        let Some(&(id, bytes)) = self.waiting.front().filter(|_| self.reserved.is_none()) else {
+        let (None, Some(&(id, bytes))) = (&self.reserved, self.waiting.front()) else {
             return std::future::pending().await;
         };
 

@@ -4,7 +4,7 @@ use raft_kv::limits::{MAX_REQUEST_BYTES, MAX_STORE_TXN_OPS};
 
 use crate::output::text::wrap;
 
-/// What raft-kv does with an option of etcd.
+/// How raft-kv treats one of etcd's options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Treatment {
     /// The option works as the text describes. `translate.rs` turns it into a setting of `raft-kv
@@ -240,7 +240,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["proxy"], Rejected(&["off"], "there is no proxy; let clients connect to the members")),
 ];
 
-/// What raft-kv does with an option; `None` if etcd has no such option.
+/// Returns how raft-kv treats an option, or `None` if etcd has no such option.
 pub fn treatment_of(name: &str) -> Option<Treatment> {
     let entry = OPTIONS.iter().find(|(names, _)| names.contains(&name));
     entry.map(|(_, treatment)| *treatment)

@@ -44,8 +44,11 @@ mod tests {
     #[test]
     fn each_command_is_in_one_group() {
         let root = Cli::command();
-        let mut all: Vec<_> =
-            root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut all: Vec<_> = root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         let mut grouped = GROUPS.map(|(_, names)| names).concat();
         all.sort_unstable();
         grouped.sort_unstable();

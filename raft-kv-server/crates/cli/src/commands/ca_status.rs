@@ -306,7 +306,7 @@ impl<'a> RotationFollower<'a> {
     ) -> Result<CaStatus, Failure> {
         let mut aborting = false;
         let started = Instant::now();
-        let mut bars = ProgressGroup::on_terminal(output.json()).filter(|_| wait);
+        let mut bars = if wait { ProgressGroup::on_terminal(output.json()) } else { None };
 
         loop {
             let status = self.status().await?;
@@ -369,8 +369,13 @@ impl<'a> RotationFollower<'a> {
         }
 
         // For a large fleet, print a line only for each tenth of the progress.
-        let step = |it: &RotationProgress| {
-            (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1))
+        let step = |progress: &RotationProgress| {
+            (
+                progress.phase,
+                progress.target,
+                progress.blocked,
+                10 * progress.ready() / progress.nodes.max(1),
+            )
         };
         let is_news = self.shown.as_ref().is_none_or(|shown| {
             let is_minor = progress.pending.len() > SHOWN_NAMES && step(shown) == step(progress);

@@ -52,7 +52,8 @@ struct SnapshotsJson {
 }
 
 pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
-    let list = |all: &[TransferStatus]| all.iter().map(|one| transfer_json(one, true)).collect();
+    let list =
+        |all: &[TransferStatus]| all.iter().map(|transfer| transfer_json(transfer, true)).collect();
     let TransferCounts {
         made,
         sent: sent_bytes,

@@ -41,7 +41,11 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
 /// Returns a problem if a setting names a file that the service cannot read. The other checks miss
 /// this, because an administrator runs them as root.
 fn unreadable_file(SettingValue { name, value, .. }: &SettingValue) -> Option<String> {
-    let path = value.as_ref().filter(|_| name.ends_with("-file"))?;
+    if !name.ends_with("-file") {
+        return None;
+    }
+
+    let path = value.as_ref()?;
     let remedy = format!("run `sudo chown {} {path}`", installed::SERVICE_USER);
 
     installed::is_unreadable_for_service(path.as_ref())
@@ -67,10 +71,10 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
 
     let remembered = [
         ("name", Some(stored.name)),
-        ("listen-addr", Some(stored.listen_addr.to_string()).filter(|_| listen_addr.is_none())),
-        ("advertise-addr", Some(stored.advertise_addr).filter(|_| remembers_addr)),
-        ("etcd-addr", Some(stored_etcd_addr).filter(|_| etcd_addr.is_none())),
-        ("advertise-etcd-addr", advertised.filter(|_| etcd_addr.is_none())),
+        ("listen-addr", listen_addr.is_none().then(|| stored.listen_addr.to_string())),
+        ("advertise-addr", remembers_addr.then_some(stored.advertise_addr)),
+        ("etcd-addr", etcd_addr.is_none().then_some(stored_etcd_addr)),
+        ("advertise-etcd-addr", if etcd_addr.is_none() { advertised } else { None }),
     ];
 
     for (name, value) in remembered {

@@ -31,7 +31,7 @@ use raft_kv::history::Moment;
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
 
-/// What `history` has printed, and why the list ends there.
+/// The number of changes that `history` has printed, and the reason why the list ends there.
 struct ListedChanges {
     count: u64,
     /// The compacted revision that the list has reached; 0 if the list ended before that.
@@ -172,7 +172,7 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
         bytes += page
             .changes
             .iter()
-            .map(|it| size_of_val(it) + size(&it.old) + size(&it.new))
+            .map(|change| size_of_val(change) + size(&change.old) + size(&change.new))
             .sum::<usize>();
 
         unsorted.extend(page.changes);

@@ -207,7 +207,7 @@ fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
     let mut matching = members
         .iter()
         .map(|member| &member.record)
-        .filter(|it| it.name == given || Some(it.id) == id);
+        .filter(|member| member.name == given || Some(member.id) == id);
     match (matching.next(), matching.next()) {
         (Some(one), None) => Ok(one.id),
         (Some(one), Some(other)) => Err(Failure::usage(format!(

@@ -146,11 +146,12 @@ impl Fleet {
     }
 
     fn stopped_controllers(&self) -> impl Iterator<Item = &str> {
-        let stopped = self.status.controllers.iter().filter(|it| it.runs_on.is_none());
+        let stopped =
+            self.status.controllers.iter().filter(|controller| controller.runs_on.is_none());
         stopped.map(|controller| controller.name.as_str())
     }
 
-    /// What may need an operator's attention.
+    /// Returns the rows that may need an operator's attention.
     fn notable_rows(&self) -> Vec<(&'static str, String)> {
         let FleetStatus { counts, controllers, .. } = &self.status;
         let mut rows = Vec::new();
@@ -235,7 +236,9 @@ impl Overview {
 
         let (members, stale, infos) = members.unwrap_or_default();
         let mut alerts = alerts.unwrap_or_default();
-        alerts.iter_mut().for_each(|all| all.retain(|alert| alert.ended.is_none()));
+        if let Some(all) = &mut alerts {
+            all.retain(|alert| alert.ended.is_none());
+        }
 
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));

@@ -55,7 +55,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
     }
 }
 
-/// What `--stolen` has done, or would do.
+/// Describes what `--stolen` has done, or would do.
 fn compromise_text(status: &RecoverStatus, args: &CompromiseArgs) -> String {
     let report = match (status, &parts(status).1.purged) {
         (RecoverStatus::Done(_), Some(report)) => report,
@@ -242,7 +242,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
     text
 }
 
-/// What is known about the state of this member, and which losses cannot be determined from it.
+/// Describes the state of this member, and the losses that cannot be determined from it.
 fn known_state(recovery: &Recovery) -> String {
     let mut text = format!(
         "  last durable entry: {} (term {})\n  \

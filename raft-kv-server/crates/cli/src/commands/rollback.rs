@@ -365,8 +365,10 @@ async fn preview(
             }
         }
 
-        for kept in page.kept.iter().filter(|_| is_dry_run) {
-            output.print(|| kept_json(kept), || kept_text(kept))?;
+        if is_dry_run {
+            for kept in &page.kept {
+                output.print(|| kept_json(kept), || kept_text(kept))?;
+            }
         }
 
         // Counting is much faster, but the cluster's counts include the secrets that are kept.
@@ -412,7 +414,7 @@ struct PreviewJson {
     to: i64,
 }
 
-/// What a rollback would do with the key.
+/// Describes how a rollback would change the key.
 fn change(difference: &KeyChange) -> &'static str {
     match (&difference.new, &difference.old) {
         (None, _) => "created",

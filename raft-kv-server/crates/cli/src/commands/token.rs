@@ -82,8 +82,10 @@ async fn rotate(
         file.is_file()
             && JOIN_TOKEN.read_file(file).is_ok_and(|old| old.parse::<ClusterToken>().is_ok())
     };
-    let token_file =
-        to.out.as_deref().filter(|_| token == CLUSTER_TOKEN_ID).filter(holds_cluster_token);
+    let token_file = match token == CLUSTER_TOKEN_ID {
+        true => to.out.as_deref().filter(holds_cluster_token),
+        false => None,
+    };
 
     // Fail before the rotation if the new token could not be delivered.
     let overwrite = Overwrite::if_forced(to.force || token_file.is_some());

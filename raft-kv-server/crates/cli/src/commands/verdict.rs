@@ -57,7 +57,11 @@ impl Verdict {
         let failing = status.responses.iter().flatten();
         let failing = failing.filter(|info| !info.background_failures.is_empty());
         let findings: [(_, _, Vec<NodeId>); 3] = [
-            (AlertKind::MemberDown, "no response from", down.map(|it| it.record.id).collect()),
+            (
+                AlertKind::MemberDown,
+                "no response from",
+                down.map(|member| member.record.id).collect(),
+            ),
             (
                 AlertKind::DiskLow,
                 "writes are rejected for lack of disk space on",

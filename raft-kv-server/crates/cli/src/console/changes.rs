@@ -30,7 +30,8 @@ pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -
     html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
 }
 
-/// What happened to a key, followed by its name. An object is named by its kind and its own name.
+/// Renders the kind of change, followed by the key's name. An object is named by its kind and its
+/// own name.
 pub fn summary(change: &KeyChange) -> Markup {
     let kind = ChangeKind::of(change).name();
     let object = change.new.as_ref().or(change.old.as_ref()).and_then(object_name);

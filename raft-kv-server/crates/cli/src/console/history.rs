@@ -72,9 +72,10 @@ async fn read(
 
     for _ in 1..MAX_REQUESTS {
         let is_enough = all.changes.len() >= MAX_CHANGES || is_complete(&all);
-        let Some(next) = all.next.clone().filter(|_| !is_enough) else {
+        if is_enough {
             break;
-        };
+        }
+        let Some(next) = all.next.clone() else { break };
 
         let limit = (MAX_CHANGES - all.changes.len()) as u64;
         let (_, page) = console.client.history(request.clone().limit(limit).page(next)).await?;

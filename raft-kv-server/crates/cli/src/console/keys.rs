@@ -53,7 +53,10 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     let mut page = console.client.tree(request.clone().page(fields.bytes("page")?)).await?.1;
     // A search may have to skip many keys before it finds the first match.
     for _ in 1..MAX_SEARCH_REQUESTS {
-        let Some(next) = page.next.clone().filter(|_| page.entries.is_empty()) else { break };
+        if !page.entries.is_empty() {
+            break;
+        }
+        let Some(next) = page.next.clone() else { break };
         page = console.client.tree(request.clone().page(next)).await?.1;
     }
 

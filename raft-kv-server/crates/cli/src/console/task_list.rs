@@ -162,7 +162,9 @@ pub fn task_table(
     };
 
     let mut counts = BTreeMap::<_, usize>::new();
-    tasks.iter().for_each(|task| *counts.entry(state_of(task)).or_default() += 1);
+    for task in tasks.iter() {
+        *counts.entry(state_of(task)).or_default() += 1;
+    }
     tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
 
     tasks.sort_by_key(|task| {

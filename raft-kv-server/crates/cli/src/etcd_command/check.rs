@@ -43,14 +43,16 @@ pub fn run(options: &[String], snapshot: &Path) -> Result<(), Failure> {
         return Err(interrupted(&scratch));
     };
 
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in warnings.iter() {
+        tracing::warn!("{warning}");
+    }
     problems.extend(found);
-    match converted.filter(|_| problems.is_empty()) {
-        Some(converted) => {
+    match converted {
+        Some(converted) if problems.is_empty() => {
             println!("raft-kv can take the place of this member. The snapshot has {converted}");
             Ok(())
         }
-        None => Err(Failure::rejected(format!(
+        _ => Err(Failure::rejected(format!(
             "can't take the place of this member of etcd; nothing was changed:\n  {}",
             problems.join("\n  ")
         ))),

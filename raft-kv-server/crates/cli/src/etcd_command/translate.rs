@@ -120,7 +120,7 @@ fn text_of(value: &Value) -> String {
     }
 }
 
-/// What the translation needs to know about the machine.
+/// The facts about this machine that the translation depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine<'a> {
     /// Whether the data directory holds a member of raft-kv.

@@ -302,7 +302,7 @@ pub fn role_word(role: MemberRole) -> &'static str {
     }
 }
 
-/// What is known about the members besides their records.
+/// The status of the members, in addition to their stored records.
 #[derive(Default)]
 pub struct MembersStatus {
     pub leader: Option<NodeId>,

@@ -15,7 +15,7 @@ use crate::standard_stream::is_standard_stream;
 #[derive(Default)]
 pub struct SecretOutput(Option<PartialFile>);
 
-/// What happens if the file for a secret already exists.
+/// Whether to replace the file for a secret if it already exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Overwrite {
     /// The command fails, because the file may be the only copy of another secret.

@@ -26,7 +26,7 @@ const STATUS_TONES: [(Tone, &str); 3] = [
     (Tone::Good, "leader, voter, replica, healthy, valid, ready, running, complete"),
 ];
 
-/// What a status means, which decides its color.
+/// The meaning of a status, which determines its color.
 #[derive(Clone, Copy)]
 pub enum Tone {
     Bad,

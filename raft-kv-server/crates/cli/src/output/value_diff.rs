@@ -59,7 +59,7 @@ fn shorten(text: &str, start: usize) -> String {
     format!("{}{text}{}", mark(start > 0), mark(rest.next().is_some()))
 }
 
-/// What a change did to its key.
+/// The effect of a change on its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChangeKind {
     Created,
@@ -197,7 +197,14 @@ mod tests {
         let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
         let changed_parts: Vec<_> = found
             .iter()
-            .map(|it| format!("{}|{}|{}", it.location, side(&it.old), side(&it.new)))
+            .map(|difference| {
+                format!(
+                    "{}|{}|{}",
+                    difference.location,
+                    side(&difference.old),
+                    side(&difference.new)
+                )
+            })
             .collect();
         assert_eq!(changed_parts, expect);
     }

@@ -14,7 +14,7 @@ use super::options::{check_words, name_of};
 use crate::secret::contains_secret;
 
 /// An unknown name that is at least this similar to a known name is probably a misspelling of it.
-const SIMILAR: f64 = 0.8;
+const MIN_SIMILARITY: f64 = 0.8;
 /// The size limit for the file. Without one, reading a device such as `/dev/zero` would never end.
 const MAX_BYTES: u64 = 64 << 10;
 
@@ -139,7 +139,7 @@ fn word_of(value: &DeValue, arg: &Arg) -> Result<OsString, String> {
 pub fn similar_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let candidates = known.map(|other| (strsim::jaro_winkler(name, other), other));
     let (similarity, nearest) = candidates.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
-    (similarity >= SIMILAR).then_some(nearest)
+    (similarity >= MIN_SIMILARITY).then_some(nearest)
 }
 
 #[cfg(test)]

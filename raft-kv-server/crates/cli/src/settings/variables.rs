@@ -45,15 +45,19 @@ pub fn secret_for(setting: &str, environment: Environment) -> Option<String> {
 /// misspelled.
 pub fn log_unknown() {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    unknown(names).iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in unknown(names).iter() {
+        tracing::warn!("{warning}");
+    }
 }
 
 fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     let variable_names = known();
     let warning = |name: String| {
-        let suffix = name
-            .strip_prefix(PREFIX)
-            .filter(|_| !variable_names.contains(&name) && !is_from_kubernetes(&name))?;
+        if variable_names.contains(&name) || is_from_kubernetes(&name) {
+            return None;
+        }
+
+        let suffix = name.strip_prefix(PREFIX)?;
         let similar = similar_name(
             suffix,
             variable_names.iter().filter_map(|name| name.strip_prefix(PREFIX)),
@@ -88,7 +92,9 @@ fn add_documented(command: &Command, known: &mut BTreeSet<String>) {
         known.extend(words.filter(|word| word.starts_with(PREFIX)).map(str::to_owned));
         known.extend(arg.get_env().map(|name| name.to_string_lossy().into_owned()));
     }
-    command.get_subcommands().for_each(|below| add_documented(below, known));
+    for below in command.get_subcommands() {
+        add_documented(below, known);
+    }
 }
 
 #[cfg(test)]

@@ -221,7 +221,7 @@ fn a_slow_journal_stops_no_heartbeat_and_a_restart_hides_no_loss() {
     for tasks in [1, 2] {
         let task = Task::new("web", tasks as u64, "").node(agent.id());
         manager.block_on(orchestrator.create_task(task)).unwrap();
-        worker.block_on(work_until("a task", &mut agent, |it| it.tasks().len() == tasks));
+        worker.block_on(work_until("a task", &mut agent, |agent| agent.tasks().len() == tasks));
     }
     drop(release);
     for _ in 0..2 {
@@ -271,8 +271,10 @@ async fn a_worker_behind_a_load_balancer_needs_one_connection_and_learns_no_addr
     let old = certificate();
     client.rotate_ca(NewRotation::default()).await.unwrap();
     work_until("a new certificate", &mut agent, |_| certificate() != old).await;
-    work_until("one connection", &mut agent, |it| it.manager().is_some() && connections() == 1)
-        .await;
+    work_until("one connection", &mut agent, |agent| {
+        agent.manager().is_some() && connections() == 1
+    })
+    .await;
 
     assert!(!dir.path().join("managers").exists());
     first.end().await;
@@ -322,7 +324,7 @@ fn after_a_compromise_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     let mut agent =
         runtime.block_on(Agent::start(config.token(member.token_for("worker")))).unwrap();
     let connect = |agent: &mut Agent| {
-        runtime.block_on(work_until("a session", agent, |it| it.manager().is_some()))
+        runtime.block_on(work_until("a session", agent, |agent| agent.manager().is_some()))
     };
     connect(&mut agent);
 

@@ -157,8 +157,12 @@ async fn users_roles_and_logins() {
         .role_get(with_token(&alice, AuthRoleGetRequest { role: "r".into() }))
         .await
         .unwrap();
-    let permissions: Vec<_> =
-        held.into_inner().perm.into_iter().map(|one| (one.key.clone(), one.perm_type())).collect();
+    let permissions: Vec<_> = held
+        .into_inner()
+        .perm
+        .into_iter()
+        .map(|permission| (permission.key.clone(), permission.perm_type()))
+        .collect();
     assert_eq!(permissions, [("b".into(), Write), ("k".into(), Readwrite)]);
 
     let by_root = |key: &'static str| AuthRoleRevokePermissionRequest {

@@ -83,11 +83,15 @@ fn damaged_directory_is_not_taken_for_an_empty_one() {
     one.cli(&["put", "k", "v"]).json();
     let data_dir = one.stop();
     let files = [NODE_FILE, "spare"].map(|name| (data_dir.join(name), temp_dir.path().join(name)));
-    files.iter().for_each(|(file, kept)| fs::rename(file, kept).unwrap());
+    for (file, kept) in files.iter() {
+        fs::rename(file, kept).unwrap();
+    }
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
     start(&new, &data_dir)
         .assert_fails(1, &["it contains `keyring`", "`node` and `spare` are missing"]);
-    files.iter().for_each(|(file, kept)| fs::rename(kept, file).unwrap());
+    for (file, kept) in files.iter() {
+        fs::rename(kept, file).unwrap();
+    }
     assert_eq!(Member::restart(&data_dir).value("k"), "v");
 }
 

@@ -163,13 +163,15 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     wait_until("the leader logs that the member does not respond", || {
         let mut lines = members
             .iter_mut()
-            .flat_map(|one| std::iter::from_fn(move || one.running.stderr.next_line()));
+            .flat_map(|member| std::iter::from_fn(move || member.running.stderr.next_line()));
         lines.any(|line| line.contains("does not respond") && line.contains(&id))
     });
 
     // Only the leader counts the alerts.
     let counted = || {
-        members.iter().any(|one| one.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"))
+        members
+            .iter()
+            .any(|member| member.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"))
     };
     let listed = || {
         members[1].cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default()

@@ -385,8 +385,10 @@ fn idle_watches_leave_room_for_short_calls_and_probes() {
             let watch = || post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
             let responses = join_all((0..100).map(|_| send.send_request(watch()))).await;
 
-            let (open, mut rejected): (Vec<_>, Vec<_>) =
-                responses.into_iter().map(Result::unwrap).partition(|it| it.status().is_success());
+            let (open, mut rejected): (Vec<_>, Vec<_>) = responses
+                .into_iter()
+                .map(Result::unwrap)
+                .partition(|response| response.status().is_success());
             watches.extend(open);
             if let Some(response) = rejected.pop() {
                 break response.into_body().collect().await.unwrap().to_bytes();

@@ -56,7 +56,10 @@ fn status(member: &Member) -> Option<CaStatus> {
 /// Waits until no rotation is in progress and the status matches `settled`.
 fn wait_until_settled(one: &Member, two: &Member, settled: impl Fn(&CaStatus) -> bool) -> CaStatus {
     let (mut last, deadline) = (None, Instant::now() + LIMIT / 2);
-    while !last.as_ref().is_some_and(|it: &CaStatus| it.rotation.is_none() && settled(it)) {
+    while !last
+        .as_ref()
+        .is_some_and(|status: &CaStatus| status.rotation.is_none() && settled(status))
+    {
         assert!(Instant::now() < deadline, "the rotation does not complete: {last:?}");
         // Querying both members presents the newest certificate of each to a listener.
         last = status(two).or(last);
@@ -151,7 +154,7 @@ fn cluster_with_external_key_changes_its_root() {
     let rotate = |new| CaRequest::Rotate { new, deadline: 5, stolen: false };
     let old = status(&one).unwrap().digests;
     trust(&one, rotate(None)).unwrap();
-    wait_until_settled(&one, &two, |it| it.digests != old && !it.external);
+    wait_until_settled(&one, &two, |status| status.digests != old && !status.external);
 
     // A custom root with an external key needs a cross certificate.
     let next = read_custom_root(&root.dir.join("chain.pem"), None, None).unwrap();
@@ -164,7 +167,7 @@ fn cluster_with_external_key_changes_its_root() {
     let own_root = read_custom_root(&chain, Some(&key), None).unwrap();
     let digest = RootDigest::of(&own_root.via[0]);
     trust(&two, rotate(Some(own_root.clone()))).unwrap();
-    wait_until_settled(&one, &two, |it| it.digests == [digest]);
+    wait_until_settled(&one, &two, |status| status.digests == [digest]);
     check_tls_handshake(&one, &other);
     check_tls_handshake(&two, &other);
     // The same root is rejected the second time, because it is already trusted.
@@ -331,7 +334,7 @@ fn rotate_to_an_external_key(certifier: &str) -> Duration {
         &[&rotate[..], &["--ca-cert", path_str(&chain), "--cross-cert", path_str(&cross)]].concat(),
     )
     .json();
-    let last = wait_until_settled(&one, &two, |it| it.digests == [digest]);
+    let last = wait_until_settled(&one, &two, |status| status.digests == [digest]);
     assert!(
         last.external
             && last.nodes.iter().all(|node| node.issuer == digest && node.error.is_empty())

@@ -42,7 +42,7 @@ fn a_bad_change_is_found_and_undone() {
 
     let changes = history(one, &["app/web"]);
     assert_eq!(
-        changes.iter().map(|it| it["revision"].to_string()).collect::<Vec<_>>(),
+        changes.iter().map(|change| change["revision"].to_string()).collect::<Vec<_>>(),
         [&*bad, &*good]
     );
     let author = &changes[0]["author"];
@@ -120,7 +120,7 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
 
     member.cli(&["compact", &member.revision().to_string(), "--physical"]).json();
     let reasons: Vec<_> =
-        history(&member, &["a"]).iter().map(|it| it["author"]["reason"].clone()).collect();
+        history(&member, &["a"]).iter().map(|change| change["author"]["reason"].clone()).collect();
     assert_eq!(reasons, ["at night", "first"]);
     assert_eq!(json_lines(&member.cli(&["diff", "evening"]))[0]["author"]["reason"], "at night");
     member.cli(&["undo", &lost]).assert_fails(1, &["compacted", "rollback point"]);

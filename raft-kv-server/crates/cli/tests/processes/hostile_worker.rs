@@ -367,7 +367,7 @@ fn has_update(mut data: &[u8]) -> bool {
 async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bool) -> Vec<u8> {
     let (more, rest) = mpsc::channel(2);
     more.send(sent).await.unwrap();
-    let mut more = Some(more).filter(|_| stays);
+    let mut more = stays.then_some(more);
 
     let body =
         ReceiverStream::new(rest).map(|sent| Ok::<_, Infallible>(Frame::data(Bytes::from(sent))));

@@ -49,7 +49,9 @@ impl OfflineNode {
 /// Waits for a message with the first of `parts`, and checks that it contains the others.
 fn expect_message(process: &mut Process, parts: &[&str]) {
     let message = process.next_message(parts[0]).unwrap();
-    parts.iter().for_each(|part| assert!(message.contains(part), "no {part:?} in {message}"));
+    for part in parts.iter() {
+        assert!(message.contains(part), "no {part:?} in {message}");
+    }
 }
 
 fn rotation_metrics(member: &Member) -> (i64, i64) {

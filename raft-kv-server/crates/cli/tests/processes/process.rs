@@ -298,7 +298,9 @@ pub async fn with_deadline<T>(what: &str, done: impl Future<Output = T>) -> T {
 pub fn tls_config_for(own: &Credentials) -> rustls::ClientConfig {
     let der = |all: &[Vec<u8>]| all.iter().cloned().map(CertificateDer::from).collect::<Vec<_>>();
     let mut roots = rustls::RootCertStore::empty();
-    der(&own.roots).into_iter().for_each(|root| roots.add(root).unwrap());
+    for root in der(&own.roots) {
+        roots.add(root).unwrap();
+    }
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     rustls::ClientConfig::builder_with_provider(provider)

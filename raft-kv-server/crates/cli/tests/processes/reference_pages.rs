@@ -86,7 +86,9 @@ fn classes_of_state() {
 
     let effects =
         Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
-    let notes = Operation::ALL.iter().map(|it| [it.name(), it.description()].map(str::to_owned));
+    let notes = Operation::ALL
+        .iter()
+        .map(|operation| [operation.name(), operation.description()].map(str::to_owned));
     let page = format!(
         "# Classes of state\n\nAll replicated state belongs to one of these classes.\n\n{}\n\
          ## What each operation does\n\n{cells}\n{}\n{}",
@@ -99,9 +101,9 @@ fn classes_of_state() {
 
 #[test]
 fn threat_model() {
-    let secrets = Secret::ALL
-        .iter()
-        .map(|it| [it.name(), it.gives(), it.holders(), it.place()].map(str::to_owned));
+    let secrets = Secret::ALL.iter().map(|secret| {
+        [secret.name(), secret.gives(), secret.holders(), secret.place()].map(str::to_owned)
+    });
     let replacements = Secret::ALL.iter().map(|secret| match secret.replacement() {
         Replacement::Automatic(how) => [secret.name(), "the command", how].map(str::to_owned),
         Replacement::ByOwner(how) => [secret.name(), "you", how].map(str::to_owned),

@@ -55,26 +55,27 @@ fn fill(member: &Member) {
 fn snapshot_transfer_survives_kills_at_every_step() {
     let dir = tempfile::tempdir().unwrap();
     let root_dir = dir.path();
-    let mut one = Member::init_with(root_dir, &["--snapshot-rate", "128KiB"]);
-    fill(&one);
-    let wanted = all_keys(&one).unwrap();
+    let mut member = Member::init_with(root_dir, &["--snapshot-rate", "128KiB"]);
+    fill(&member);
+    let wanted = all_keys(&member).unwrap();
     assert_eq!(wanted.as_array().unwrap().len(), VALUE_COUNT);
 
     // The sender is killed. After its restart it has the same files and sends only what is missing.
-    let mut two = spawn(join_command(&one, "two", root_dir));
-    wait_for_percent(&one, "two", 35);
-    one.running.kill();
-    one = Member::start(&["start", "--snapshot-rate", "524288"], &root_dir.join("one")).unwrap();
+    let mut two = spawn(join_command(&member, "two", root_dir));
+    wait_for_percent(&member, "two", 35);
+    member.running.kill();
+    member = Member::start(&["start", "--snapshot-rate", "524288"], &root_dir.join("one")).unwrap();
     two.next_message("installed a snapshot").unwrap();
-    let reused =
-        |one: &Member| one.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
-    assert!(reused(&one) > VALUE_BYTES as u64, "the transfer started from the beginning");
-    let page = one.metrics();
+    let reused = |member: &Member| {
+        member.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap()
+    };
+    assert!(reused(&member) > VALUE_BYTES as u64, "the transfer started from the beginning");
+    let page = member.metrics();
     assert!(page.contains("raft_kv_snapshot_sent_bytes_total"), "{page}");
     drop(two);
     // The member may be a voter by now, so it is removed from the cluster before its process ends.
     let again = restart_and_compare(root_dir, "two", &wanted);
-    one.cli(&["member", "rm", "two", "--force"]).assert_success();
+    member.cli(&["member", "rm", "two", "--force"]).assert_success();
     drop(again);
 
     for (name, at) in [
@@ -85,18 +86,18 @@ fn snapshot_transfer_survives_kills_at_every_step() {
         ("seven", Err("installing a snapshot")),
         ("eight", Err("installed a snapshot")),
     ] {
-        let before = reused(&one);
-        let mut doomed = spawn(join_command(&one, name, root_dir));
+        let before = reused(&member);
+        let mut doomed = spawn(join_command(&member, name, root_dir));
         match at {
-            Ok(percent) => wait_for_percent(&one, name, percent),
+            Ok(percent) => wait_for_percent(&member, name, percent),
             Err(message) => drop(doomed.next_message(message).unwrap()),
         }
         drop(doomed);
         let again = restart_and_compare(root_dir, name, &wanted);
         if at == Ok(40) {
-            assert!(reused(&one) > before, "{name}: received data was sent again");
+            assert!(reused(&member) > before, "{name}: received data was sent again");
         }
-        one.cli(&["member", "rm", name, "--force"]).assert_success();
+        member.cli(&["member", "rm", name, "--force"]).assert_success();
         drop(again);
     }
     let output = raft_kv(&[

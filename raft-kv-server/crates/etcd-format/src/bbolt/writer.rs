@@ -18,8 +18,8 @@ const MAX_CHILDREN: usize = 120;
 /// bbolt panics if it deletes a key below a branch that has fewer children than this.
 const MIN_CHILDREN: usize = 2;
 
-/// What the meta pages at the start of a database say about the rest of it. This depends only on
-/// the sizes of the keys and values, so it can be computed in a first pass.
+/// The layout of a database, as recorded in the meta pages at its start. This depends only on the
+/// sizes of the keys and values, so it can be computed in a first pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
     root: u64,

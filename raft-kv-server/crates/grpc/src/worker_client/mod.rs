@@ -399,7 +399,11 @@ impl WorkerClient {
                     self.failed = self.endpoint().map(str::to_owned);
                     // If the manager has died, all of its workers reach this point together, so
                     // spread out their reconnects.
-                    if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
+                    if self
+                        .connection
+                        .as_ref()
+                        .is_some_and(|connection| connection.opened.elapsed() > self.beat)
+                    {
                         self.restart_backoff(longest_pause(self.beat));
                     }
                     self.leave(Leaving::Permanently);

@@ -140,7 +140,11 @@ impl SessionAttempt {
         })?;
 
         let (outgoing, receiver) = mpsc::channel(16);
-        let problem = open.description.as_ref().map(|it| it.problem.clone()).unwrap_or_default();
+        let problem = open
+            .description
+            .as_ref()
+            .map(|description| description.problem.clone())
+            .unwrap_or_default();
         let open = SessionRequest { payload: Some(WorkerMessage::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
         let sent = Instant::now();

@@ -80,7 +80,9 @@ async fn each_watcher_gets_a_rollback_as_one_response() {
     let service = member.service.clone().with_budget(ResponseBudget::of(2 << 20));
     let grpc = open_grpc(service, watchers.to_vec()).await;
     let gateway = member.open();
-    watchers.into_iter().for_each(|create| gateway.create(create));
+    for create in watchers {
+        gateway.create(create);
+    }
 
     let streams: [Box<dyn Stream<Item = _> + Unpin>; 2] =
         [Box::new(grpc), Box::new(gateway.responses)];

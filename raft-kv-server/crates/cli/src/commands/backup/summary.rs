@@ -30,7 +30,7 @@ pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
     text
 }
 
-/// What an incremental backup contains.
+/// Describes the changes in an incremental backup.
 pub(super) fn changes_text(info: &BackupInfo) -> String {
     if info.since == info.revision {
         format!("no keys after revision {}", info.since)

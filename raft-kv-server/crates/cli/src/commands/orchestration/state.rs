@@ -174,7 +174,8 @@ pub async fn rolled_back(
     let what = format!("{} {}", current.key.kind, current.name);
 
     // The store interprets revision 0 as the newest revision.
-    let earlier = orchestrator.object_at(&current.key, revision).await?.filter(|_| revision > 0);
+    let earlier =
+        if revision > 0 { orchestrator.object_at(&current.key, revision).await? } else { None };
     let Some(Object { spec, labels, refs, .. }) = earlier else {
         return Err(Failure::not_found(format!("{what} did not exist at revision {revision}")));
     };
@@ -285,8 +286,13 @@ fn object_json(object: &Object) -> ObjectJson<'_> {
 }
 
 fn objects_text(objects: &[Object]) -> Text {
-    let row = |it: &Object| {
-        [it.name.clone(), it.key.id.clone(), it.version.to_string(), labels_text(it.labels.clone())]
+    let row = |object: &Object| {
+        [
+            object.name.clone(),
+            object.key.id.clone(),
+            object.version.to_string(),
+            labels_text(object.labels.clone()),
+        ]
     };
     table(["NAME", "ID", "VERSION", "LABELS"], objects.iter().map(row))
 }

@@ -386,17 +386,19 @@ fn certificates(
         ),
         (
             "one for servers",
-            Some(ours.issue_with(&alice, |it| it.extended_key_usages = vec![ServerAuth])),
+            Some(ours.issue_with(&alice, |params| params.extended_key_usages = vec![ServerAuth])),
             NO_ACCESS,
         ),
         (
             "one for code",
-            Some(ours.issue_with(&one, |it| it.extended_key_usages = vec![CodeSigning])),
+            Some(ours.issue_with(&one, |params| params.extended_key_usages = vec![CodeSigning])),
             NO_ACCESS,
         ),
         (
             "an authority's",
-            Some(ours.issue_with(&one, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained))),
+            Some(ours.issue_with(&one, |params| {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)
+            })),
             NO_ACCESS,
         ),
         ("a stolen key's, a client's names", Some(attacker.issue(&alice)), JOIN_ACCESS),
@@ -414,8 +416,8 @@ fn certificates(
         ),
         (
             "one without a role",
-            Some(ours.issue_with(&one, |it| {
-                let _ = it.distinguished_name.remove(DnType::OrganizationalUnitName);
+            Some(ours.issue_with(&one, |params| {
+                let _ = params.distinguished_name.remove(DnType::OrganizationalUnitName);
             })),
             JOIN_ACCESS,
         ),

@@ -113,7 +113,7 @@ impl Scanner {
             let begins = usize::from(bytes[at]) << 8 | usize::from(bytes[at + 1]);
             let needle = self.by_prefix[begins]
                 .iter()
-                .find(|one| bytes[at..].starts_with(&self.needles[**one].1));
+                .find(|needle| bytes[at..].starts_with(&self.needles[**needle].1));
             if let Some(needle) = needle {
                 return Some(&self.needles[*needle].0);
             }

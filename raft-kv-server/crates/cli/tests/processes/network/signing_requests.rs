@@ -41,22 +41,22 @@ fn sign_request(key: &KeyPair, change: impl Fn(&mut CertificateParams)) -> Vec<u
 }
 
 fn with_names(pairs: Vec<(DnType, String)>) -> ParamsChange {
-    Box::new(move |it| {
+    Box::new(move |params| {
         for (kind, value) in &pairs {
-            it.distinguished_name.push(kind.clone(), value.as_str());
+            params.distinguished_name.push(kind.clone(), value.as_str());
         }
     })
 }
 
 fn with_alternative_names(all: Vec<SanType>) -> ParamsChange {
-    Box::new(move |it| it.subject_alt_names.clone_from(&all))
+    Box::new(move |params| params.subject_alt_names.clone_from(&all))
 }
 
 fn with_extension(oid: &'static [u64], critical: bool, content: Vec<u8>) -> ParamsChange {
-    Box::new(move |it| {
+    Box::new(move |params| {
         let mut extension = CustomExtension::from_oid_content(oid, content.clone());
         extension.set_criticality(critical);
-        it.custom_extensions.push(extension);
+        params.custom_extensions.push(extension);
     })
 }
 
@@ -115,15 +115,15 @@ fn excessive_requests(cluster: ClusterId) -> Vec<(&'static str, ParamsChange)> {
         ),
         (
             "an authority's",
-            Box::new(|it| {
-                it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-                it.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+            Box::new(|params| {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+                params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
             }),
         ),
         (
             "any usage",
-            Box::new(|it| {
-                it.extended_key_usages =
+            Box::new(|params| {
+                params.extended_key_usages =
                     vec![ExtendedKeyUsagePurpose::Any, ExtendedKeyUsagePurpose::ServerAuth]
             }),
         ),
@@ -146,9 +146,9 @@ fn invalid_requests() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 
     let mut unsigned = good.clone();
     *unsigned.last_mut().unwrap() ^= 1;
-    let huge = request(|it| {
+    let huge = request(|params| {
         let names = (0..1000).map(|n| SanType::DnsName(format!("host-{n}").try_into().unwrap()));
-        it.subject_alt_names.extend(names);
+        params.subject_alt_names.extend(names);
     });
     assert!((MAX_CSR_BYTES..MAX_JOIN_FRAME_BYTES).contains(&huge.len()));
 
@@ -196,8 +196,12 @@ fn signing_cases(cluster: ClusterId) -> Vec<SigningCase> {
 /// the request.
 fn extensions(leaf: &[u8]) -> Vec<(String, bool, Vec<u8>)> {
     let (_, cert) = X509Certificate::from_der(leaf).unwrap();
-    let all = cert.extensions().iter().filter(|it| it.oid.to_id_string() != "2.5.29.14");
-    all.map(|it| (it.oid.to_id_string(), it.critical, it.value.to_vec())).collect()
+    let all =
+        cert.extensions().iter().filter(|extension| extension.oid.to_id_string() != "2.5.29.14");
+    all.map(|extension| {
+        (extension.oid.to_id_string(), extension.critical, extension.value.to_vec())
+    })
+    .collect()
 }
 
 /// Checks that `leaf` contains what the cluster issues for this role and name, and nothing from the
@@ -331,13 +335,13 @@ fn certificates_ignore_the_values_in_requests() {
 
 fn excessive_manager_request(cluster: ClusterId) -> Vec<u8> {
     let all = excessive_requests(cluster);
-    request(|it| {
+    request(|params| {
         for (_, change) in
             all.iter().filter(|(what, _)| !what.contains("ASN.1") && !what.contains("by hand"))
         {
-            change(it);
+            change(params);
         }
-        it.custom_extensions.retain(|it| it.content().len() < 1000);
+        params.custom_extensions.retain(|extension| extension.content().len() < 1000);
     })
 }
 
@@ -506,7 +510,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
             };
             check_leaf(what, &chain[0], cluster, Role::Client, "tester", &["raft-kv"], &plain);
             assert_eq!(Identity::from_cert(&chain[0]).unwrap(), was, "{what}");
-            own.chain = chain.iter().map(|it| it.to_vec()).collect();
+            own.chain = chain.iter().map(|der| der.to_vec()).collect();
             own.key = key.serialize_der();
         }
 

@@ -108,7 +108,10 @@ fn collected(name: &str, run: usize) -> Result<u64, String> {
     let output = String::from_utf8_lossy(&ended.stderr);
     let instructions =
         output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok());
-    instructions.filter(|_| ended.status.success()).ok_or_else(|| format!("{name}: {output}"))
+    match instructions {
+        Some(count) if ended.status.success() => Ok(count),
+        _ => Err(format!("{name}: {output}")),
+    }
 }
 
 /// Formats the counts for the file.

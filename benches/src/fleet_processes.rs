@@ -35,7 +35,7 @@ pub enum FleetProcess {
     Host { name: String, workers: u64, token: String, addresses: Vec<String> },
 }
 
-/// What a process has done so far.
+/// The progress of a process so far.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct Progress {
     pub leads: bool,
@@ -94,7 +94,7 @@ async fn manager(node: Node) -> Result {
             .local()
             .controllers()?
             .iter()
-            .flat_map(|it| it.durations.buckets())
+            .flat_map(|status| status.durations.buckets())
             .map(|(_, calls)| calls)
             .sum();
         Ok(Progress { leads: node.leadership().borrow().ready, calls, ..Progress::default() })
@@ -126,7 +126,7 @@ async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Re
 
     let current = || {
         let [started, stopped] =
-            [&counters.started, &counters.stopped].map(|it| it.load(Ordering::Relaxed));
+            [&counters.started, &counters.stopped].map(|counter| counter.load(Ordering::Relaxed));
         Ok(Progress { started, stopped, ..Progress::default() })
     };
     Progress::publish(name, current).await

@@ -39,7 +39,9 @@ pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
     let halves = [&numbers[..numbers.len().div_ceil(2)], &numbers[numbers.len() / 2..]];
     let set_of = |numbers: &[usize]| {
         let mut set = CpuSet::new();
-        numbers.iter().for_each(|number| set.set(*number));
+        for number in numbers.iter() {
+            set.set(*number);
+        }
         set
     };
     Ok((all, halves.map(set_of)))

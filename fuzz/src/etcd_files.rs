@@ -115,7 +115,9 @@ fn read_all(file: &[u8]) -> Option<Content> {
 
 fn write(content: &Content) -> Vec<u8> {
     let pass = |mut writer: EtcdWriter| {
-        content.records.iter().for_each(|record| writer.add(record.clone()).unwrap());
+        for record in &content.records {
+            writer.add(record.clone()).unwrap();
+        }
         writer.finish(content.revision, true).unwrap()
     };
 

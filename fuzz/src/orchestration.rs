@@ -68,7 +68,9 @@ impl State {
 
         let prefix = KeyRange::prefix(ORCHESTRATION_PREFIX);
         assert!(prefix.contains(&range.key), "{range:?} was read outside the prefix");
-        if let Some(within) = self.within.as_ref().filter(|_| !range.is_single()) {
+        if let Some(within) = &self.within
+            && !range.is_single()
+        {
             assert!(
                 range.key >= within.key && range.end == within.end,
                 "{range:?} is not in {within:?}"
@@ -82,7 +84,9 @@ impl State {
         let count = kvs.len();
         kvs.truncate(limit);
         if request.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+            for kv in kvs.iter_mut() {
+                kv.value = Bytes::new();
+            }
         }
         Ok(RangeResponse { more: kvs.len() < count, count: count as i64, kvs })
     }

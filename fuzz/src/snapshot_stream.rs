@@ -21,7 +21,7 @@ const FREE_SPACE: u64 = 1000;
 /// Maximum number of frames.
 const MAX_FRAMES: usize = 100;
 
-/// What a correct peer would know at this point.
+/// The state of a correct sender at this point in the stream.
 #[derive(Default)]
 struct Sender {
     /// The length of each file.

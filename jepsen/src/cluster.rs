@@ -110,11 +110,12 @@ pub struct Cluster {
     etcd: bool,
     /// Options of `raft-kv start` for every start of a member.
     options: &'static [&'static str],
-    /// What each member has to itself.
+    /// The resources that are dedicated to each member.
     resources: DedicatedResources,
     /// Set if each member has its own network namespace.
     network: Option<Network>,
-    /// What clients need to connect. Set once all members have started.
+    /// The credentials and addresses that clients need in order to connect. Set once all members
+    /// have started.
     directory: Option<MemberDirectory>,
     /// Another build of `raft-kv` that the members can run.
     other: Option<PathBuf>,
@@ -299,7 +300,8 @@ impl Cluster {
         &self.members
     }
 
-    /// What clients need to connect: a certificate, and the name, ID and address of every member.
+    /// Returns everything that clients need to connect: a certificate, and the name, ID and address
+    /// of every member.
     pub fn directory(&self) -> MemberDirectory {
         if let Some(directory) = &self.directory {
             return directory.clone();
@@ -339,7 +341,9 @@ impl Cluster {
             self.disk(index)?.cut()?;
         }
         // A process may have hit a disk error and exited on its own.
-        members.iter().for_each(|&index| self.members[index].process = None);
+        for &index in members.iter() {
+            self.members[index].process = None;
+        }
         Ok(())
     }
 

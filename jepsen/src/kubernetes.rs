@@ -286,10 +286,11 @@ impl Kubernetes {
         let (network, address) = self.network.add()?;
         let (spec, mut processes) = (&template["spec"], Vec::new());
         let is_deployment = spec["restartPolicy"].is_null();
-        let first = list(&spec["initContainers"]).map(|it| (it, it["restartPolicy"] == "Always"));
+        let first = list(&spec["initContainers"])
+            .map(|container| (container, container["restartPolicy"] == "Always"));
 
         for (container, continues) in
-            first.chain(list(&spec["containers"]).map(|it| (it, is_deployment)))
+            first.chain(list(&spec["containers"]).map(|container| (container, is_deployment)))
         {
             let command = self.command(name, spec, container, network)?;
             if continues {

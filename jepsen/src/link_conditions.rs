@@ -91,7 +91,9 @@ impl LinkSimulator {
     /// Stops all flapping but keeps other conditions. Returns the links that have no conditions
     /// left.
     pub fn stop_flapping(&mut self) -> Vec<Link> {
-        self.links.values_mut().for_each(|state| state.conditions.flap_interval = None);
+        for state in self.links.values_mut() {
+            state.conditions.flap_interval = None;
+        }
         let calm =
             self.links.iter().filter(|(_, state)| state.conditions == LinkConditions::default());
         let calm: Vec<Link> = calm.map(|(link, _)| *link).collect();
@@ -174,7 +176,7 @@ mod tests {
             let now = began + number * MS;
             let came = simulator.carry(LINK, 1000, now);
             came.into_iter()
-                .map(move |it| (number, it.at.duration_since(began)))
+                .map(move |delivery| (number, delivery.at.duration_since(began)))
                 .collect::<Vec<_>>()
         });
         let mut all: Vec<(u32, Duration)> = arrivals.collect();

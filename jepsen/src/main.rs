@@ -75,7 +75,8 @@ struct Args {
 
 /// The names in `workload::ALL`.
 fn workloads() -> impl TypedValueParser<Value = &'static Workload> {
-    let names = workload::ALL.map(|one| PossibleValue::new(one.name).help(one.about));
+    let names =
+        workload::ALL.map(|workload| PossibleValue::new(workload.name).help(workload.about));
     PossibleValuesParser::new(names)
         .map(|name| workload::named(&name).expect("clap only accepts these names"))
 }
@@ -103,7 +104,9 @@ fn run_command_line() -> Result<bool, String> {
     }
 
     if args.list_suites {
-        SUITES.iter().for_each(|suite| println!("{suite}"));
+        for suite in SUITES.iter() {
+            println!("{suite}");
+        }
         println!("{:12} {}", memory::NAME, memory::ABOUT);
         println!("{:12} {}", small_disks::NAME, small_disks::ABOUT);
         return Ok(true);

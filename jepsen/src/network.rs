@@ -200,8 +200,11 @@ impl Network {
     /// # Errors
     /// The kernel rejected the change.
     pub fn stop_flapping(&mut self) -> Result<(), String> {
-        let mut calm =
-            self.proxy.as_ref().map(|it| it.simulator.lock().stop_flapping()).unwrap_or_default();
+        let mut calm = self
+            .proxy
+            .as_ref()
+            .map(|proxy| proxy.simulator.lock().stop_flapping())
+            .unwrap_or_default();
         calm.retain(|link| self.proxied.remove(link));
         calm.into_iter().try_for_each(|link| self.update_neighbor(link))
     }
@@ -214,7 +217,9 @@ impl Network {
         while let Some(link) = self.proxied.pop_first() {
             self.update_neighbor(link)?;
         }
-        self.proxy.iter().for_each(|proxy| proxy.simulator.lock().clear());
+        if let Some(proxy) = &self.proxy {
+            proxy.simulator.lock().clear();
+        }
         Ok(())
     }
 

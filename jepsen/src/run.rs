@@ -19,7 +19,7 @@ use crate::{coverage, progress};
 const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(1500);
 /// Maximum time for the cluster to serve again and to bring all watchers up to date after the last
 /// fault.
-const RECOVERY: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Operations that must be done during each fault that leaves a quorum, and after each fault.
 const MIN_OPERATIONS: u64 = 3;
 /// Polling interval while waiting for these operations.
@@ -100,7 +100,7 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     running.stop().await?;
     injection_result?;
 
-    running.final_checks(RECOVERY).await?;
+    running.final_checks(RECOVERY_TIMEOUT).await?;
     let exited = cluster.exited();
     if !exited.is_empty() {
         return Err(exited.join("\n"));
@@ -209,16 +209,16 @@ impl FaultInjector<'_> {
         let healed = self.state.recorder.operations();
         sleep(PAUSE_BETWEEN_FAULTS).await;
         await_operations(self.state, healed + MIN_OPERATIONS).await;
-        probe::await_all_members(self.state, RECOVERY).await;
+        probe::await_all_members(self.state, RECOVERY_TIMEOUT).await;
         Ok(())
     }
 }
 
-/// Waits until this many operations were done. Gives up after `RECOVERY`; the verdict then reports
+/// Waits until this many operations were done. Gives up after `RECOVERY_TIMEOUT`; the verdict then reports
 /// the failure.
 async fn await_operations(state: &RunState, operations: u64) {
     let began = Instant::now();
-    while state.recorder.operations() < operations && began.elapsed() < RECOVERY {
+    while state.recorder.operations() < operations && began.elapsed() < RECOVERY_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, DedicatedResources, MemberProgram};
 
 /// The name of the suite.
 pub const NAME: &str = "small-disks";
-/// What `--list-suites` says about it.
+/// The description that `--list-suites` prints.
 pub const ABOUT: &str = "data fills volumes of 320 MiB, and is deleted or expires: 3 members";
 
 const MIB: u64 = 1 << 20;
@@ -41,7 +41,7 @@ const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Writes must resume within this time after the keys are gone.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for anything else.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A disk counts as full once writes have been rejected for this long.
 const FULL_AFTER: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(250);
@@ -64,7 +64,7 @@ pub async fn run(binary: &Path, dir: &Path) -> Result<Vec<Verdict>, String> {
         Cluster::start_with_resources(binary, &dir.join("nodes"), 3, disks, MemberProgram::Server)
     };
     let cluster = block_in_place(start)?;
-    let client = cluster.connect(&[SERVING]).await?.with_timeout(PATIENCE);
+    let client = cluster.connect(&[SERVING]).await?.with_timeout(DEFAULT_TIMEOUT);
     let mut run = Run { cluster, client, keys: 0, began: Instant::now(), slowest: Duration::ZERO };
 
     let result = run.all_steps().await;
@@ -121,7 +121,7 @@ impl Run {
         let is_freed = async |client: &Client| {
             client.info().await.is_ok_and(|(_, info)| info.disk_free > DISK_BYTES / 4)
         };
-        self.wait_for("the history's space to be freed", PATIENCE, is_freed).await
+        self.wait_for("the history's space to be freed", DEFAULT_TIMEOUT, is_freed).await
     }
 
     /// The rollback is sent to a member that has room for it, but another member has none.
@@ -155,13 +155,13 @@ impl Run {
         let has_alarm = async |client: &Client| {
             client.info().await.is_ok_and(|(_, info)| !info.disk_low.is_empty())
         };
-        self.wait_for("an alarm for a member without room", PATIENCE, has_alarm).await?;
+        self.wait_for("an alarm for a member without room", DEFAULT_TIMEOUT, has_alarm).await?;
         sleep(FULL_AFTER).await;
 
         self.cluster.disk(FULLEST)?.free_space()?;
         let returned = self.cluster.connect(&[FULLEST]).await?;
         let has_caught_up = async |_: &Client| returned.get("probe").await.is_ok();
-        self.wait_for("the member to catch up", PATIENCE, has_caught_up).await?;
+        self.wait_for("the member to catch up", DEFAULT_TIMEOUT, has_caught_up).await?;
         self.delete_all().await
     }
 
@@ -175,7 +175,7 @@ impl Run {
 
         let have_expired =
             async |client: &Client| client.leases().await.is_ok_and(|(_, all)| all.is_empty());
-        self.wait_for("the leases to expire", PATIENCE, have_expired).await?;
+        self.wait_for("the leases to expire", DEFAULT_TIMEOUT, have_expired).await?;
         self.await_writes().await
     }
 
@@ -241,7 +241,7 @@ impl Run {
     /// Deletes all keys with one request. As the guide advises, a request for which there is no room
     /// is split.
     async fn delete_all(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let (mut first, mut count) = (0, self.keys);
         let mut parts = 0;
 
@@ -286,7 +286,7 @@ impl Run {
             all.iter().try_for_each(|member| self.cluster.kill(*member))?;
             self.cluster.restart(&all)
         })?;
-        self.client = self.cluster.connect(&[SERVING]).await?.with_timeout(PATIENCE);
+        self.client = self.cluster.connect(&[SERVING]).await?.with_timeout(DEFAULT_TIMEOUT);
         Ok(())
     }
 

@@ -52,7 +52,9 @@ impl TestBuild {
 
         let mut built = Self::default();
         let lines = BufReader::new(cargo.stdout.take().expect("stdout is piped")).lines();
-        lines.map_while(Result::ok).for_each(|line| built.read(&line));
+        for line in lines.map_while(Result::ok) {
+            built.read(&line);
+        }
 
         match cargo.wait() {
             Ok(status) if status.success() => Ok(built),

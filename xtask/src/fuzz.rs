@@ -73,7 +73,9 @@ pub fn fuzz(workspace: &Workspace, args: &[String]) -> Result<(), String> {
 
     let all = targets(&workspace.root)?;
     if arguments.flag("--list") {
-        all.iter().for_each(|name| println!("{name}"));
+        for name in all.iter() {
+            println!("{name}");
+        }
         return Ok(());
     }
 
@@ -101,7 +103,9 @@ pub fn fuzz(workspace: &Workspace, args: &[String]) -> Result<(), String> {
 /// Prints a line for each target. Fails if any target has failed.
 pub fn report(runs: &[Run]) -> Result<(), String> {
     println!();
-    runs.iter().for_each(|run| println!("{}", run.line()));
+    for run in runs.iter() {
+        println!("{}", run.line());
+    }
 
     match runs.iter().filter(|run| run.failure.is_some()).count() {
         0 => Ok(()),

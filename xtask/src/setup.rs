@@ -20,11 +20,11 @@ pub struct Need {
     packages: &'static [&'static str],
 }
 
-/// What every build with RocksDB needs.
+/// The tools that every build with RocksDB needs.
 pub const BUILD: &[&Need] = &[&COMPILER, &LIBCLANG];
-/// What the jepsen suites need.
+/// The prerequisites of the jepsen suites.
 pub const SUITES: &[&Need] = &[&ROOT, &GO, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE];
-/// What the guides of the documentation need.
+/// The prerequisites of the guides in the documentation.
 pub const GUIDES: &[&Need] = &[&ROOT, &GO, &NETWORK_TOOLS, &CURL];
 
 pub const COMPILER: Need = Need {

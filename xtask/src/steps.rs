@@ -315,7 +315,9 @@ pub fn test(workspace: &Workspace, args: &[String]) -> Result<(), String> {
     }
 
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
-    lines.iter().for_each(|line| println!("  {line}"));
+    for line in lines.iter() {
+        println!("  {line}");
+    }
     if args.is_empty() {
         println!(
             "`cargo xtask test --ci` adds the ignored tests, and faults of disks and networks"
@@ -354,7 +356,7 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
     Ok((tier, selected))
 }
 
-/// What the steps of one run have in common.
+/// The context that the steps of one run share.
 struct Run<'a> {
     workspace: &'a Workspace,
     tier: Tier,
@@ -379,7 +381,9 @@ impl Run<'_> {
 
     fn lints(&self) -> Outcome {
         let warnings = self.build()?.warnings;
-        warnings.iter().for_each(|warning| eprint!("{warning}"));
+        for warning in warnings.iter() {
+            eprint!("{warning}");
+        }
         if warnings.is_empty() {
             Ok(Verdict::Passed)
         } else {

@@ -30,7 +30,9 @@ fn credentials(root: &RootKey, node: u64, role: Role) -> Credentials {
 
 fn roots(credentials: &Credentials) -> Arc<RootCertStore> {
     let mut store = RootCertStore::empty();
-    credentials.roots.iter().for_each(|root| store.add(root.clone().into()).unwrap());
+    for root in &credentials.roots {
+        store.add(root.clone().into()).unwrap();
+    }
     Arc::new(store)
 }
 

@@ -337,7 +337,11 @@ async fn on_new_clusters(
     report: &mut Report,
     measure: impl AsyncFn(&Server, &mut Metrics) -> Result,
 ) -> Result {
-    for server in args.servers().into_iter().filter(|_| args.wants(part)) {
+    if !args.wants(part) {
+        return Ok(());
+    }
+
+    for server in args.servers() {
         let dir = args.data.temp_dir(part)?;
         let cluster = args.start(server, dir.path())?;
         if let Err(why) = measure(&cluster, &mut report.metrics[server]).await {

@@ -153,8 +153,9 @@ impl<'a> Fleet<'a> {
 
     /// Returns the CPU seconds that the managers and the workers have used.
     fn cpu_seconds(&self) -> [f64; 2] {
-        [&self.managers, &self.hosts]
-            .map(|all| all.iter().map(|it| host::cpu_time_of(it.id()).as_secs_f64()).sum())
+        [&self.managers, &self.hosts].map(|all| {
+            all.iter().map(|process| host::cpu_time_of(process.id()).as_secs_f64()).sum()
+        })
     }
 
     fn peak_megabytes(&self) -> Option<u64> {
@@ -312,7 +313,7 @@ impl<'a> Fleet<'a> {
         let leader = self
             .progress("manager", 3)?
             .iter()
-            .position(|it| it.leads)
+            .position(|progress| progress.leads)
             .ok_or("there is no leader")?;
         let other = (leader + 1) % 3;
         let store = self.store(other).await?;

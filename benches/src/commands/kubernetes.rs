@@ -136,7 +136,7 @@ fn put(key: Bytes, bytes: usize) -> PutRequest {
     PutRequest { key, value: data::value_of(bytes), ..PutRequest::default() }
 }
 
-/// What the clients have observed.
+/// The latencies and the latest revision that the clients have recorded.
 #[derive(Default)]
 struct Clients {
     /// The latency of each renewal since the last sample, in microseconds from when it was due.
@@ -165,11 +165,10 @@ impl Clients {
                 TxnRequest { compare: vec![unchanged], success: vec![write], failure: vec![] };
 
             let response: TxnResponse = connection.call("/etcdserverpb.KV/Txn", request).await?;
-            revision = response
-                .header
-                .filter(|_| response.succeeded)
-                .ok_or("a comparison has failed")?
-                .revision;
+            if !response.succeeded {
+                return Err("a comparison has failed".into());
+            }
+            revision = response.header.ok_or("the response has no header")?.revision;
 
             self.revision.set(revision);
             self.renewals.borrow_mut().push(micros(due.elapsed()));

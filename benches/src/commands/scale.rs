@@ -78,7 +78,9 @@ impl Args {
     ) -> Result {
         let pids = server.pids();
         let memory = pids.iter().filter_map(|pid| host::peak_bytes(*pid)).max().unwrap_or(0) >> 20;
-        pids.iter().for_each(|pid| host::forget_peak(*pid));
+        for pid in pids.iter() {
+            host::forget_peak(*pid);
+        }
         let disk = host::dir_bytes(dir)? >> 20;
         let took = took.as_secs_f64();
         let rate = keys

@@ -27,7 +27,7 @@ const LEASE_TTL: Duration = Duration::from_secs(2);
 /// How long the clients are measured before the rollback.
 const CALM: Duration = Duration::from_secs(3);
 /// Clients pause between requests, because they are there to measure latency, not to create load.
-const PAUSE: Duration = Duration::from_millis(5);
+const THINK_TIME: Duration = Duration::from_millis(5);
 /// How often memory usage is sampled. It equals the heartbeat interval, so the same timer shows how
 /// late a heartbeat could be.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -145,10 +145,10 @@ async fn run_with_clients<R>(
     let (writer_of, reader_of) = (client_of.clone(), client_of.clone());
     let lease = client_of(0).grant_lease(LEASE_TTL).await?;
 
-    let puts = Load::start(clients, PAUSE, move |caller, _| {
+    let puts = Load::start(clients, THINK_TIME, move |caller, _| {
         put(writer_of(caller), format!("other/{caller}"))
     });
-    let gets = Load::start(clients, PAUSE, move |caller, _| {
+    let gets = Load::start(clients, THINK_TIME, move |caller, _| {
         let reader = reader_of(caller);
         async move { reader.get(format!("other/{caller}")).await }
     });

@@ -144,7 +144,7 @@ impl Server {
                 cluster.members().iter().filter_map(Member::pid).collect()
             }
             Processes::Etcd(etcd) => {
-                etcd.members.iter().flat_map(|it| &it.process).map(Process::id).collect()
+                etcd.members.iter().flat_map(|member| &member.process).map(Process::id).collect()
             }
             Processes::Noop(process) => vec![process.id()],
         }
@@ -253,7 +253,7 @@ impl Server {
                     Ok(status) => {
                         let status = status.into_inner();
                         if status.leader != 0
-                            && status.header.is_some_and(|it| it.member_id == status.leader)
+                            && status.header.is_some_and(|header| header.member_id == status.leader)
                         {
                             return Ok(index);
                         }

@@ -42,7 +42,13 @@ fn plots(report: &Report) -> String {
     let ratios = ratios.map(|target| Dots {
         groups: vec![
             (TARGET, vec![target.target.number()]),
-            (OURS, target.measured().map(|it| vec![it.min, it.median, it.max]).unwrap_or_default()),
+            (
+                OURS,
+                target
+                    .measured()
+                    .map(|spread| vec![spread.min, spread.median, spread.max])
+                    .unwrap_or_default(),
+            ),
         ],
         name: format!("{} {}", target.compared.what, target.target),
     });

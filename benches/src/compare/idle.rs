@@ -12,7 +12,7 @@ use crate::host;
 
 /// CPU time of all members.
 pub const IDLE_CPU: Metric = ("idle: CPU time of the members", "% of a processor");
-/// What all members write to files.
+/// The bytes that all members write to files.
 pub const IDLE_WRITES: Metric = ("idle: disk writes of the members", "bytes/s");
 
 /// Duration of the measurement. The kernel reports CPU time in steps of 10 ms.

@@ -48,7 +48,9 @@ impl ComparedWorkload {
     /// Collects one statistic from every round in which neither server failed.
     pub fn pair(&self, statistic: fn(&WorkloadResult) -> f64) -> Comparison {
         let erred = |round: usize| {
-            self.seen.iter().any(|seen| seen.get(round).is_some_and(|it| it.error.is_some()))
+            self.seen
+                .iter()
+                .any(|seen| seen.get(round).is_some_and(|result| result.error.is_some()))
         };
         let good = |seen: &Vec<WorkloadResult>| {
             let rounds = seen.iter().enumerate().filter(|(round, _)| !erred(*round));

@@ -48,7 +48,7 @@ impl fmt::Display for Bound {
 /// One target with its measurement.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// What is measured, with its unit, and the values of both servers.
+    /// The metric, its unit, and the values of both servers.
     pub compared: Comparison,
     /// The required value.
     pub target: Bound,

@@ -25,7 +25,7 @@ use crate::data;
 const WRITERS: usize = 16;
 /// Maximum number of puts that the writers may be ahead of the watchers. This measures how fast
 /// events arrive, not how large a backlog grows.
-const AHEAD: u64 = 64;
+const MAX_UNWATCHED_PUTS: u64 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// State shared by writers and watchers.
@@ -180,7 +180,7 @@ async fn write(
     let mut number = 0;
     while !window.is_over() && shared.error.get().is_none() {
         let arrived = shared.events.load(Ordering::Relaxed) / watchers.max(1);
-        if shared.written.load(Ordering::Relaxed) > arrived + AHEAD {
+        if shared.written.load(Ordering::Relaxed) > arrived + MAX_UNWATCHED_PUTS {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }

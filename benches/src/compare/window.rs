@@ -99,7 +99,9 @@ impl Window {
         sleep_until(self.from).await;
 
         let pids = server.pids();
-        pids.iter().for_each(|pid| host::forget_peak(*pid));
+        for pid in pids.iter() {
+            host::forget_peak(*pid);
+        }
         let (resident, switches) = (server.resident(), server.context_switches());
         let (processor, done) = (server.cpu_time(), count());
 

@@ -66,7 +66,7 @@ impl DataSet {
     }
 }
 
-/// What the clients do.
+/// The kind of load that the clients generate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Workload {
     /// Put one key.

@@ -23,12 +23,7 @@ pub async fn sequence(
     requests: usize,
 ) -> Result<SequenceReport, String> {
     let began = Instant::now();
-    let mut pair = match ServerPair::start(config).await {
-        Ok(pair) => pair,
-        // Another process may have taken the port after it was chosen and before the server bound
-        // it.
-        Err(_) => ServerPair::start(config).await?,
-    };
+    let mut pair = start_servers(config).await?;
 
     let mut generator = Generator::new(seed, auth);
     let mut report = SequenceReport::default();
@@ -37,10 +32,11 @@ pub async fn sequence(
     let mut difference_count = 0;
     while report.steps.len() < requests {
         let step = generator.next(pair.known());
-        let falsify = config.falsify == Some(report.steps.len());
-        pair.step(&step, falsify, &mut report).await;
+        pair.step(&step, &mut report).await;
         if report.differences.len() > difference_count {
             difference_count = report.differences.len();
+
+            // After some differences, the servers' states diverge and later steps prove nothing.
             if let Some(why) = pair.stop_reason(&report).await {
                 if let Some(last) = report.differences.last_mut() {
                     last.text.push_str(&format!("\n    stopped: {why}"));
@@ -50,10 +46,19 @@ pub async fn sequence(
         }
     }
 
-    for step in generator.last() {
-        pair.step(&step, false, &mut report).await;
+    for step in generator.final_steps() {
+        pair.step(&step, &mut report).await;
     }
     Ok(report)
+}
+
+/// Starts both servers. It tries twice, because another process may take a port after the port was
+/// chosen and before the server binds it.
+async fn start_servers(config: &DifferentialConfig) -> Result<ServerPair, String> {
+    match ServerPair::start(config).await {
+        Ok(pair) => Ok(pair),
+        Err(_) => ServerPair::start(config).await,
+    }
 }
 
 /// Carries out `steps` on a new pair of servers.
@@ -66,10 +71,10 @@ pub async fn replay(
 ) -> Result<SequenceReport, String> {
     let config =
         DifferentialConfig { server: server.clone(), falsify: None, request_count: Arc::default() };
-    let mut pair = ServerPair::start(&config).await?;
+    let mut pair = start_servers(&config).await?;
     let mut report = SequenceReport::default();
     for step in steps {
-        pair.step(step, false, &mut report).await;
+        pair.step(step, &mut report).await;
     }
     Ok(report)
 }

@@ -224,7 +224,9 @@ impl EndpointClient {
             }
             ApiResponse::Leases(all) => all.leases.sort_by_key(|lease| lease.id),
             ApiResponse::KeepAlive(all) => {
-                all.iter_mut().filter_map(|one| one.header.as_mut()).for_each(normalize_header);
+                all.iter_mut()
+                    .filter_map(|response| response.header.as_mut())
+                    .for_each(normalize_header);
             }
             ApiResponse::MemberList(list) => {
                 for member in &mut list.members {
@@ -283,7 +285,7 @@ macro_rules! headers {
     ($response:expr, $($name:ident)*) => {
         match $response {
             $(ApiResponse::$name(inner) => inner.header.as_mut(),)*
-            ApiResponse::KeepAlive(all) => all.first_mut().and_then(|one| one.header.as_mut()),
+            ApiResponse::KeepAlive(all) => all.first_mut().and_then(|response| response.header.as_mut()),
             ApiResponse::Error { .. } => None,
         }
     };

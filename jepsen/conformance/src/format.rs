@@ -16,10 +16,10 @@ pub fn watch_difference(etcd: &WatchItems, ours: &WatchItems) -> Option<String> 
         }
 
         let at = left.iter().zip(right).take_while(|(a, b)| a == b).count();
-        let show = |lines: &[WatchItem]| {
-            let shown_lines: Vec<String> =
-                lines.iter().skip(at).take(2).map(|line| format!("{line:?}")).collect();
-            format!("({} lines) {}", lines.len(), shown_lines.join(", "))
+        let show = |items: &[WatchItem]| {
+            let shown_items: Vec<String> =
+                items.iter().skip(at).take(2).map(|item| format!("{item:?}")).collect();
+            format!("({} lines) {}", items.len(), shown_items.join(", "))
         };
         return Some(format!(
             "    watch {id}, from line {at}:\n    etcd: {}\n    ours: {}",

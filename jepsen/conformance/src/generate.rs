@@ -110,7 +110,7 @@ impl Generator {
     }
 
     /// The steps that end the sequence.
-    pub fn last(&mut self) -> Vec<SequenceStep> {
+    pub fn final_steps(&mut self) -> Vec<SequenceStep> {
         let mut steps = Vec::new();
         if let Some((alarm, _)) = self.alarm.take() {
             let request = ApiRequest::Alarm(AlarmRequest { action: 2, member_id: 1, alarm });

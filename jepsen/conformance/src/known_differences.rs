@@ -23,7 +23,7 @@ pub const LARGEST_VALUE: &str = "largest-value";
 pub struct KnownDifference {
     /// A short name, as in the document.
     pub name: &'static str,
-    /// What differs.
+    /// A description of the difference.
     pub difference: &'static str,
     /// Why the difference remains.
     pub reason: &'static str,

@@ -56,6 +56,8 @@ pub struct ServerPair {
     auth: bool,
     has_lost_server: bool,
     request_count: Arc<AtomicUsize>,
+    /// The step whose response is falsified, to test that the comparison detects it.
+    falsified_step: Option<usize>,
 }
 
 impl ServerPair {
@@ -93,6 +95,7 @@ impl ServerPair {
             auth: false,
             has_lost_server: false,
             request_count: Arc::clone(&config.request_count),
+            falsified_step: config.falsify,
         })
     }
 
@@ -102,11 +105,11 @@ impl ServerPair {
     }
 
     /// Carries out one step on both servers.
-    pub async fn step(&mut self, step: &SequenceStep, falsify: bool, report: &mut SequenceReport) {
+    pub async fn step(&mut self, step: &SequenceStep, report: &mut SequenceReport) {
         let (began, before) = (Instant::now(), report.requests);
         let phase = match step {
             SequenceStep::Request { user, request } => {
-                self.send(user.as_deref(), request, falsify, report).await;
+                self.send(user.as_deref(), request, report).await;
                 "requests"
             }
             SequenceStep::OpenWatches { user, requests } => {
@@ -197,7 +200,7 @@ impl ServerPair {
         let ours = self.endpoints[1].send(request, user).await;
         let request_text = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
 
-        if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
+        if expected.iter().any(|error| raft_kv_only::matches_error(&ours, *error)) {
             return report.add(
                 Some(name),
                 format!("{}: {}", request.name(), error_text(&ours)),
@@ -258,7 +261,6 @@ impl ServerPair {
         &mut self,
         user: Option<&str>,
         request: &ApiRequest,
-        falsify: bool,
         report: &mut SequenceReport,
     ) {
         if raft_kv_only::crashes_etcd(request) {
@@ -295,7 +297,7 @@ impl ServerPair {
                 );
             }
         };
-        if falsify {
+        if self.falsified_step == Some(report.steps.len()) {
             ours = falsified(ours);
         }
 
@@ -353,8 +355,10 @@ impl ServerPair {
             self.known.compacted = sent.revision;
         }
 
-        if let (ApiRequest::Alarm(sent), ApiResponse::Alarm(got)) = (request, etcd) {
-            for alarm in got.alarms.iter().filter(|_| sent.action != 0) {
+        if let (ApiRequest::Alarm(sent), ApiResponse::Alarm(got)) = (request, etcd)
+            && sent.action != 0
+        {
+            for alarm in &got.alarms {
                 match alarm.alarm {
                     1 => self.alarms.no_space = sent.action == 1,
                     _ => self.alarms.corrupt = sent.action == 1,
@@ -372,10 +376,12 @@ impl ServerPair {
     /// known.
     fn stream_difference(&self, one: &StreamPair) -> Option<(Option<&'static str>, String)> {
         let (left, right) = &one.pair;
-        let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
+        let ((etcd, etcd_end), (ours, our_end)) = (left.items(), right.items());
 
         // A revision split over two responses is never a known difference.
-        if let Some(shown) = right.split().filter(|_| left.split().is_none()) {
+        if left.split().is_none()
+            && let Some(shown) = right.split()
+        {
             return Some((None, shown));
         }
 
@@ -386,7 +392,7 @@ impl ServerPair {
             revision: one.known.revision.max(1),
             compacted: one.known.compacted,
             requests: &one.requests,
-            lines: Some((&etcd, &ours)),
+            items: Some((&etcd, &ours)),
             ends: (etcd_end, our_end),
             ..self.case()
         };
@@ -399,9 +405,11 @@ impl ServerPair {
     }
 
     async fn settle(&self, streams: &[StreamPair]) {
-        let responses =
-            || streams.iter().map(|one| one.pair.0.responses() + one.pair.1.responses()).sum();
-        wait_until_settled(responses, || streams.iter().all(|one| self.is_settled(one))).await;
+        let responses = || {
+            streams.iter().map(|stream| stream.pair.0.responses() + stream.pair.1.responses()).sum()
+        };
+        wait_until_settled(responses, || streams.iter().all(|stream| self.is_settled(stream)))
+            .await;
     }
 
     fn compare_streams(&self, report: &mut SequenceReport) {

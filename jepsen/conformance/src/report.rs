@@ -18,7 +18,7 @@ pub enum ServerUnderTest {
     RaftKv(PathBuf),
 }
 
-/// What a sequence is run against.
+/// The configuration for running a sequence.
 #[derive(Clone, Debug)]
 pub struct DifferentialConfig {
     /// The server that is compared with etcd.
@@ -92,5 +92,7 @@ fn add_values<K: Ord + Clone, V: Copy + Default + AddAssign>(
     sums: &mut BTreeMap<K, V>,
     more: &BTreeMap<K, V>,
 ) {
-    more.iter().for_each(|(key, value)| *sums.entry(key.clone()).or_default() += *value);
+    for (key, value) in more.iter() {
+        *sums.entry(key.clone()).or_default() += *value;
+    }
 }

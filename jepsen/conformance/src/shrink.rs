@@ -23,22 +23,22 @@ pub async fn shrink(
     let began = Instant::now();
     let mut best: Vec<SequenceStep> = steps[..=difference.at.min(steps.len() - 1)].to_vec();
     let mut smallest_difference = difference.clone();
-    let mut part = best.len().div_ceil(2);
+    let mut chunk_len = best.len().div_ceil(2);
 
-    while part > 0 {
+    while chunk_len > 0 {
         let mut from = 0;
         let mut changed = false;
         while from < best.len() && began.elapsed() < limit {
-            let to = (from + part).min(best.len());
-            let mut tried = best[..from].to_vec();
-            tried.extend_from_slice(&best[to..]);
+            let to = (from + chunk_len).min(best.len());
+            let mut candidate = best[..from].to_vec();
+            candidate.extend_from_slice(&best[to..]);
 
-            let report = replay(server, &tried).await?;
-            match report.differences.into_iter().find(|one| one.kind == difference.kind) {
-                Some(one) => {
-                    tried.truncate(one.at + 1);
-                    best = tried;
-                    smallest_difference = one;
+            let report = replay(server, &candidate).await?;
+            match report.differences.into_iter().find(|found| found.kind == difference.kind) {
+                Some(found) => {
+                    candidate.truncate(found.at + 1);
+                    best = candidate;
+                    smallest_difference = found;
                     changed = true;
                 }
                 None => from = to,
@@ -48,7 +48,10 @@ pub async fn shrink(
         if began.elapsed() >= limit {
             break;
         }
-        part = if part == 1 && changed { 1 } else { part / 2 };
+
+        // Removing one step can make another one removable, so single steps are tried again until
+        // nothing changes.
+        chunk_len = if chunk_len == 1 && changed { 1 } else { chunk_len / 2 };
     }
     Ok((best, smallest_difference))
 }

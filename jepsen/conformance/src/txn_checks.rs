@@ -18,8 +18,9 @@ fn any_op(txn: &TxnRequest, is: &dyn Fn(&Request) -> bool) -> bool {
 /// Whether the transaction contains an empty range. etcd requires a permission for it, raft-kv does
 /// not.
 pub fn contains_empty_range(txn: &TxnRequest) -> bool {
-    let compares =
-        |txn: &TxnRequest| txn.compare.iter().any(|one| is_empty(&one.key, &one.range_end));
+    let compares = |txn: &TxnRequest| {
+        txn.compare.iter().any(|compare| is_empty(&compare.key, &compare.range_end))
+    };
     compares(txn)
         || any_op(txn, &|request| match request {
             Request::RequestRange(range) => is_empty(&range.key, &range.range_end),

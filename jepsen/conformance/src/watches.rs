@@ -54,7 +54,7 @@ pub type StreamEnd = Option<(i32, String)>;
 
 #[derive(Debug, Default)]
 struct StreamLog {
-    lines: WatchItems,
+    items: WatchItems,
     responses: usize,
     acknowledged: usize,
     ended: StreamEnd,
@@ -75,17 +75,17 @@ impl StreamLog {
         // their relative order is undefined. Its events are therefore recorded separately.
         let shared = response.watch_id == -1 && !response.events.is_empty();
         let id = if shared { i64::MIN } else { response.watch_id };
-        let lines = self.lines.entry(id).or_default();
+        let items = self.items.entry(id).or_default();
 
         if response.created {
-            lines.push(WatchItem::Created(revision));
+            items.push(WatchItem::Created(revision));
         }
         if progress {
-            lines.push(WatchItem::Progress(revision));
+            items.push(WatchItem::Progress(revision));
         }
 
         if let (Some(WatchItem::Event(last)), Some(first), false) =
-            (lines.last(), response.events.first(), self.fragment)
+            (items.last(), response.events.first(), self.fragment)
         {
             let at = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             if at(last) == at(first) {
@@ -95,10 +95,10 @@ impl StreamLog {
         }
 
         self.fragment = response.fragment;
-        lines.extend(response.events.into_iter().map(WatchItem::Event));
+        items.extend(response.events.into_iter().map(WatchItem::Event));
         if response.canceled {
             let (compact_revision, reason) = (response.compact_revision, response.cancel_reason);
-            lines.push(WatchItem::Canceled { compact_revision, reason });
+            items.push(WatchItem::Canceled { compact_revision, reason });
         }
     }
 }
@@ -154,10 +154,10 @@ impl WatchStream {
         log.acknowledged > before || log.ended.is_some()
     }
 
-    /// What the stream has received so far, and the status with which it ended.
-    pub fn lines(&self) -> (WatchItems, StreamEnd) {
+    /// Returns the items that the stream has received so far, and the status with which it ended.
+    pub fn items(&self) -> (WatchItems, StreamEnd) {
         let log = self.log.lock();
-        (log.lines.clone(), log.ended.clone())
+        (log.items.clone(), log.ended.clone())
     }
 
     /// Describes a revision that was split over two responses without a fragment mark.

@@ -21,9 +21,9 @@ use test_kit::{LIMIT, await_voters, catch_interrupts, etcdctl, tail, wait_for};
 use tokio::runtime::Runtime;
 
 /// The page with the manifests for applications.
-const PAGE: &str = "docs/src/get-started/kubernetes.md";
+const MANIFESTS_PAGE: &str = "docs/src/get-started/kubernetes.md";
 /// The pause between two writes.
-const PAUSE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A change to the cluster, which returns once the cluster's pods are ready.
 type Change<'a> = &'a dyn Fn(&mut Kubernetes) -> Result<(), String>;
@@ -65,9 +65,9 @@ fn main() -> ExitCode {
 }
 
 fn read_manifests() -> Result<String, String> {
-    fs::read_to_string(PAGE)
+    fs::read_to_string(MANIFESTS_PAGE)
         .map(|page| documented(&page))
-        .map_err(|error| format!("{PAGE}: {error}"))
+        .map_err(|error| format!("{MANIFESTS_PAGE}: {error}"))
 }
 
 fn secret(name: &str, key: &str, content: &str) -> Value {
@@ -81,7 +81,7 @@ fn check_manifests() -> Result<(), String> {
     let (all, image) = (Value::from(usual.as_slice()).to_string(), "localhost/raft-kv:");
     let current = format!("{image}{}\"", env!("CARGO_PKG_VERSION"));
     if all.matches(image).count() != all.matches(&current).count() {
-        return Err(format!("Chart.yaml or {PAGE} has another version than raft-kv"));
+        return Err(format!("Chart.yaml or {MANIFESTS_PAGE} has another version than raft-kv"));
     }
 
     if !find(&usual, "StatefulSet", None)?["spec"]["persistentVolumeClaimRetentionPolicy"].is_null()
@@ -243,7 +243,7 @@ impl Writer {
                 if writer.put(&key, "").await.is_ok() {
                     keys.lock().push(key);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
         });
         Ok(Self { runtime, client, acknowledged })

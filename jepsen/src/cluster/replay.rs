@@ -4,7 +4,7 @@ use test_kit::{LIMIT, wait_for};
 
 use super::Cluster;
 
-/// What a member logs if it may lack its last writes.
+/// The message that a member logs if its last writes may be missing.
 const WITHOUT_QUORUM: &str = "starting without a quorum";
 
 impl Cluster {

@@ -32,7 +32,7 @@ const VALUE_BYTES: usize = 1 << 20;
 /// How long the overload lasts.
 const DURATION: Duration = Duration::from_secs(15);
 /// The pause between two bursts.
-const PAUSE: Duration = Duration::from_millis(500);
+const BURST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Issues a certificate for each caller, and returns their directories.
 pub fn issue_certificates(cluster: &Cluster, member: usize) -> Result<Vec<PathBuf>, String> {
@@ -85,7 +85,7 @@ impl Requests {
             let value = random_value(VALUE_BYTES);
             let puts = join_all((0..BURST).map(|_| client.put("crowd", value.clone())));
             let gets = join_all((0..BURST).map(|number| client.get(key(LARGE, number))));
-            tokio::join!(puts, gets, sleep(PAUSE));
+            tokio::join!(puts, gets, sleep(BURST_INTERVAL));
         }
         std::future::pending().await
     }
@@ -122,7 +122,7 @@ impl Requests {
             tokio::join!(
                 join_all((0..BURST).map(put)),
                 join_all((0..BURST).map(get)),
-                sleep(PAUSE)
+                sleep(BURST_INTERVAL)
             );
         }
         std::future::pending().await

@@ -164,7 +164,9 @@ mod tests {
             (&[0], false),
         ] {
             let mut seen = Seen::default();
-            versions.iter().for_each(|version| seen.add(b"k", *version));
+            for version in versions.iter() {
+                seen.add(b"k", *version);
+            }
             assert_eq!(seen.fault.is_none(), is_complete, "{versions:?}");
         }
     }

@@ -29,7 +29,7 @@ use crate::cluster::Cluster;
 
 /// The name of the suite.
 pub const NAME: &str = "memory";
-/// What `--list-suites` says about it.
+/// The description that `--list-suites` prints.
 pub const ABOUT: &str = "members with 256 MiB get each kind of request at its largest: 3 members";
 
 /// The member that all clients use, the one that is killed, and the one that has to catch up.
@@ -74,9 +74,10 @@ pub async fn run(binary: &Path, dir: &Path) -> Result<Vec<Verdict>, String> {
     run.read(&requests).await?;
     run.orchestrate(&requests).await?;
     run.write(&requests).await?;
-    let before_deletes = try_join_all(mirrors.iter().map(|it| it.compare(&requests))).await?;
+    let before_deletes =
+        try_join_all(mirrors.iter().map(|mirror| mirror.compare(&requests))).await?;
     run.delete(&requests).await?;
-    let at_the_end = try_join_all(mirrors.iter().map(|it| it.compare(&requests))).await?;
+    let at_the_end = try_join_all(mirrors.iter().map(|mirror| mirror.compare(&requests))).await?;
     run.step("the end", async { Ok(()) }).await?;
 
     let events: u64 = mirrors.iter().map(Mirror::events).sum();

@@ -68,9 +68,9 @@ const FLUSHED_VALUE_BYTES: usize = 20_000;
 /// The number of large values that a member misses before it is cut off.
 const BACKLOG_VALUES: usize = 300;
 
-const POINT: &str = "before-the-deletes";
+const ROLLBACK_POINT: &str = "before-the-deletes";
 /// How long the result of a large delete, or a member that catches up, may take.
-const PATIENCE: Duration = Duration::from_secs(180);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends the requests.
@@ -84,7 +84,7 @@ pub struct Requests {
 
 impl Requests {
     pub async fn connect(directory: MemberDirectory, member: usize) -> Result<Self, String> {
-        let client = directory.connect(&[member]).await?.with_timeout(PATIENCE);
+        let client = directory.connect(&[member]).await?.with_timeout(COMPLETION_TIMEOUT);
         Ok(Self { directory, member, client })
     }
 
@@ -273,25 +273,25 @@ impl Requests {
 
     pub async fn revoke_large_lease(&self) -> Result<(), String> {
         let left = self.count(SMALL).await? - LEASED_KEYS;
-        unless_unknown(self.client.revoke_lease(LEASE).await)?;
+        ignore_unknown_outcome(self.client.revoke_lease(LEASE).await)?;
         self.await_count(SMALL, left).await
     }
 
     pub async fn delete_all(&self, prefix: &'static str) -> Result<(), String> {
         let request = raft_kv::DeleteRequest::new(KeyRange::prefix(prefix));
-        unless_unknown(self.client.delete_with(request).await)?;
+        ignore_unknown_outcome(self.client.delete_with(request).await)?;
         self.await_count(prefix, 0).await
     }
 
     /// Returns the revision of the point.
     pub async fn create_point(&self) -> Result<Revision, String> {
         let (_, point) =
-            self.client.create_point(POINT, NewPoint::default()).await.map_err(text)?;
+            self.client.create_point(ROLLBACK_POINT, NewPoint::default()).await.map_err(text)?;
         Ok(point.revision)
     }
 
     pub async fn roll_back(&self, small_keys: usize) -> Result<(), String> {
-        self.client.rollback(POINT, None).await.map_err(text)?;
+        self.client.rollback(ROLLBACK_POINT, None).await.map_err(text)?;
         expect_keys(self.count(SMALL).await?, small_keys)
     }
 
@@ -319,7 +319,7 @@ impl Requests {
     pub async fn await_member(&self, member: usize) -> Result<(), String> {
         // Connecting is retried too. Right after an overload, the member may not have noticed yet
         // that the callers have closed their connections, and still refuse new ones.
-        patiently(async || {
+        retry_until_ok(async || {
             let client = self.directory.connect(&[member]).await?;
             client.get("beat").await.map(drop).map_err(text)
         })
@@ -342,7 +342,7 @@ impl Requests {
     }
 
     async fn await_count(&self, prefix: &'static str, keys: usize) -> Result<(), String> {
-        patiently(async || expect_keys(self.count(prefix).await?, keys)).await
+        retry_until_ok(async || expect_keys(self.count(prefix).await?, keys)).await
     }
 
     pub async fn channel(&self) -> Result<Channel, String> {
@@ -444,28 +444,30 @@ fn expect_keys(found: usize, expected: usize) -> Result<(), String> {
 }
 
 /// Ignores an unknown outcome, because a large delete continues after its request has timed out.
-fn unless_unknown<T>(result: Result<T, Error>) -> Result<(), String> {
+fn ignore_unknown_outcome<T>(result: Result<T, Error>) -> Result<(), String> {
     match result {
         Ok(_) | Err(Error::Unknown(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Repeats `check` until it succeeds, or for [`PATIENCE`].
-async fn patiently(check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
+/// Repeats `check` until it succeeds, or for [`COMPLETION_TIMEOUT`].
+async fn retry_until_ok(check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
     let began = Instant::now();
     loop {
         match check().await {
-            Err(_) if began.elapsed() < PATIENCE => sleep(POLL_INTERVAL).await,
+            Err(_) if began.elapsed() < COMPLETION_TIMEOUT => sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
 }
 
+/// Converts an error to the text that the suite reports.
 pub fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
+/// Converts a gRPC error to the text that the suite reports, including its cause.
 pub fn message(status: Status) -> String {
     // The message of a transport error does not say what happened, but its source does.
     let cause = std::error::Error::source(&status).map(|cause| format!(" ({cause:?})"));

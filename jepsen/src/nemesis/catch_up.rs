@@ -36,6 +36,7 @@ const MAX_SENT_BYTES: u64 = 2 * (ENTRIES * ENTRY_BYTES) as u64;
 fn catch_up(context: &mut FaultContext, behind: usize) -> Result<(), String> {
     let nodes = context.cluster.members().len();
     let others: Vec<usize> = (0..nodes).filter(|index| *index != behind).collect();
+    // Keep one member fewer than a quorum running, so that writes need the member that is behind.
     let (stopped, remaining) = others.split_at(others.len() - nodes / 2);
     let via = *remaining.first().ok_or("the fault needs more than one member")?;
 

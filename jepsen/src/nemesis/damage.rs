@@ -65,7 +65,9 @@ fn flip_bit(context: &mut FaultContext, index: usize) -> Result<(), String> {
 
     let mut files = Vec::new();
     list(&cluster.members()[index].data_dir, &mut files)?;
-    files.retain(|path| is_relevant(path) && fs::metadata(path).is_ok_and(|it| it.len() > 0));
+    files.retain(|path| {
+        is_relevant(path) && fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0)
+    });
 
     // Each class of file is equally likely, regardless of how many files it has.
     let mut classes: Vec<String> = files.iter().map(|path| class(path)).collect();

@@ -13,9 +13,9 @@ use crate::cluster::DedicatedResources;
 /// Time within which a member under load has written something and noticed the fault.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Writes per second on a slow disk.
-const SLOW: u32 = 60;
+const SLOW_WRITES_PER_SECOND: u32 = 60;
 
-const FULL: Fault = Fault {
+const DISK_FULL: Fault = Fault {
     name: "disk-full",
     about: "one member's disk is full",
     targets: Targets::Any,
@@ -26,28 +26,30 @@ const FULL: Fault = Fault {
 };
 
 pub(super) const FAULTS: &[Fault] = &[
-    FULL,
+    DISK_FULL,
     Fault {
         name: "disk-slow",
         about: "one member's disk is limited to 60 writes per second",
         impact: Impact::Latency,
-        inject: Each(|context, index| context.cluster.disk(index)?.throttle(SLOW)),
+        inject: Each(|context, index| {
+            context.cluster.disk(index)?.throttle(SLOW_WRITES_PER_SECOND)
+        }),
         heal: Each(|context, index| context.cluster.disk(index)?.unthrottle()),
-        ..FULL
+        ..DISK_FULL
     },
     Fault {
         name: "disk-read-only",
         about: "one member's file system becomes read-only after an error",
         inject: Each(|context, index| context.cluster.disk(index)?.make_read_only()),
         heal: Each(replace),
-        ..FULL
+        ..DISK_FULL
     },
     Fault {
         name: "disk-error",
         about: "every access to one member's disk fails",
         inject: Each(|context, index| context.cluster.disk(index)?.fail()),
         heal: Each(replace),
-        ..FULL
+        ..DISK_FULL
     },
     Fault {
         name: "sync-error",
@@ -55,7 +57,7 @@ pub(super) const FAULTS: &[Fault] = &[
         needs: DedicatedResources::NONE,
         inject: Each(fail_sync),
         heal: Action::RESTART,
-        ..FULL
+        ..DISK_FULL
     },
 ];
 

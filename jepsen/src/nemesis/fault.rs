@@ -20,7 +20,7 @@ pub enum Targets {
     AllOf(usize),
 }
 
-/// What the cluster loses while a fault is active.
+/// The effect of an active fault on the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Impact {
     /// Only speed: all members serve, so it may overlap with another fault.
@@ -33,7 +33,7 @@ pub enum Impact {
     Identity,
 }
 
-/// What begins or ends a fault.
+/// An action that injects or heals a fault.
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     /// Runs for each affected member in turn.
@@ -69,7 +69,7 @@ pub struct Fault {
     pub about: &'static str,
     /// The affected members.
     pub targets: Targets,
-    /// What the cluster loses.
+    /// The effect on the cluster.
     pub impact: Impact,
     /// The dedicated resources that each member needs.
     pub needs: DedicatedResources,

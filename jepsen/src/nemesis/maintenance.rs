@@ -52,13 +52,13 @@ pub(super) const FAULTS: &[Fault] = &[
 ];
 
 /// Number of compactions.
-const TIMES: usize = 5;
+const COMPACTIONS: usize = 5;
 /// Time within which the other members truncate their logs, and within which a snapshot arrives.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 
 fn compact(context: &mut FaultContext) -> Result<(), String> {
-    for time in 0..TIMES {
+    for time in 0..COMPACTIONS {
         let newest = context.state.recorder.last_revision();
         let revision = newest.min(context.state.needed().saturating_sub(1));
         if revision < 1 {

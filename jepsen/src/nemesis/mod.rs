@@ -67,7 +67,9 @@ pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault
     match list {
         "none" => Ok(Vec::new()),
         "all" => Ok(all()
-            .filter(|it| it.impact != Impact::Identity && it.fits(nodes) && !it.needs.other_build)
+            .filter(|fault| {
+                fault.impact != Impact::Identity && fault.fits(nodes) && !fault.needs.other_build
+            })
             .collect()),
         _ => list.split(',').map(parse_fault).collect(),
     }
@@ -102,7 +104,7 @@ mod tests {
     #[test]
     fn faults_are_selected_by_name() {
         let names = |list: &str| {
-            named(list, 3, false).map(|all| all.iter().map(|one| one.name).collect::<Vec<_>>())
+            named(list, 3, false).map(|all| all.iter().map(|fault| fault.name).collect::<Vec<_>>())
         };
         assert_eq!(names("pause,kill").unwrap(), ["pause", "kill"]);
         assert!(names("none").unwrap().is_empty());

@@ -100,6 +100,6 @@ mod tests {
         assert_eq!(bridge(1, 3), [(0, 2), (2, 0)]);
         assert_eq!(bridge(0, 5).len(), 8);
         assert_eq!([ring(0, 5), ring(3, 5)], [[(0, 2), (0, 3)], [(3, 0), (3, 1)]]);
-        assert!((0..7).all(|one| ring(one, 7).len() == 2));
+        assert!((0..7).all(|member| ring(member, 7).len() == 2));
     }
 }

@@ -26,26 +26,26 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
 
 /// The prefix of these keys; no other workload uses it.
 const PREFIX: &str = "z/many/";
-const POINT: &str = "jepsen-many";
+const ROLLBACK_POINT: &str = "jepsen-many";
 /// More keys than a member rolls back in one step.
 const KEYS: usize = 2500;
 /// Keys written in one transaction.
-const EACH: usize = 100;
+const KEYS_PER_TXN: usize = 100;
 /// Size of a value. With this size a few steps exceed one part of a watch response.
-const BYTES: usize = 900;
+const VALUE_BYTES: usize = 900;
 
 fn write(context: &mut FaultContext) -> Result<(), String> {
-    context.cluster.run_on_any(&["rollback", "point", "create", POINT])?;
+    context.cluster.run_on_any(&["rollback", "point", "create", ROLLBACK_POINT])?;
     let mark = format!("{}-", context.state.process());
     let directory = &context.state.directory;
 
     context.block_on(async {
         let connection = directory.connect(&directory.all_from(0)).await?;
-        for first in (0..KEYS).step_by(EACH) {
+        for first in (0..KEYS).step_by(KEYS_PER_TXN) {
             let put = |number| {
-                TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"))
+                TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0VALUE_BYTES$}"))
             };
-            let request = Txn::new().then((first..first + EACH).map(put));
+            let request = Txn::new().then((first..first + KEYS_PER_TXN).map(put));
             // Whether a failed request was executed shows up in the difference from the rollback
             // point.
             let _ = connection.txn(request).await;
@@ -55,10 +55,11 @@ fn write(context: &mut FaultContext) -> Result<(), String> {
 }
 
 fn roll_back_and_undo(context: &mut FaultContext) -> Result<(), String> {
-    let undo = roll_back(context, POINT)?.ok_or("nothing was written after the rollback point")?;
+    let undo = roll_back(context, ROLLBACK_POINT)?
+        .ok_or("nothing was written after the rollback point")?;
     roll_back(context, &undo)?.ok_or("the undo changed nothing")?;
-    roll_back(context, POINT)?;
-    context.cluster.run_on_any(&["rollback", "point", "rm", POINT]).map(drop)
+    roll_back(context, ROLLBACK_POINT)?;
+    context.cluster.run_on_any(&["rollback", "point", "rm", ROLLBACK_POINT]).map(drop)
 }
 
 /// Rolls back to `point`. Returns the rollback point that undoes it, if anything differed.

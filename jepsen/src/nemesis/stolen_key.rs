@@ -30,7 +30,7 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
 }];
 
 /// The pause between two attempts. It is short, because a small state arrives within a moment.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long the attack continues after each step, before its result is checked.
 const OBSERVATION_TIME: Duration = Duration::from_secs(1);
 /// How long an attacker who also has a node's key may take to be served.
@@ -152,7 +152,7 @@ async fn until_ok<T, E, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> 
         if let Ok(value) = attempt().await {
             return value;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

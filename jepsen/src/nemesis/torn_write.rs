@@ -20,7 +20,7 @@ const SECTOR: usize = 512;
 /// and content.
 const SEAL_AT: usize = 504;
 /// Sectors after the end of the log that the interrupted write would have filled.
-const TORN: u64 = 64;
+const TORN_SECTORS: u64 = 64;
 
 pub(super) const FAULTS: &[Fault] = &[Fault {
     name: "torn-write",
@@ -58,7 +58,8 @@ fn write_partially(log: &Path, rng: &mut ChaCha8Rng) -> Result<(), String> {
     let mut bytes = [0; SECTOR];
     file.read_exact_at(&mut bytes, last * SECTOR as u64).map_err(failed)?;
 
-    for number in (last + 1..=last + TORN).take_while(|number| (number + 1) * SECTOR as u64 <= len)
+    for number in
+        (last + 1..=last + TORN_SECTORS).take_while(|number| (number + 1) * SECTOR as u64 <= len)
     {
         if rng.random() {
             continue;

@@ -23,7 +23,7 @@ pub static WORKLOAD: Workload = Workload {
 /// Lists that all clients use at the same time.
 const LISTS: u32 = 3;
 /// Number of elements after which a client switches to new lists.
-const FULL: usize = 40;
+const MAX_LIST_LENGTH: usize = 40;
 /// Maximum number of steps in a transaction.
 const STEPS: u32 = 4;
 
@@ -54,7 +54,7 @@ async fn run(mut client: RecordingClient) {
             .operate(invoke, async |connection| execute(connection, steps).await, response)
             .await;
 
-        let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= FULL);
+        let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= MAX_LIST_LENGTH);
         if end.is_some_and(|end| end.txn.iter().any(full)) {
             generation += 1;
         }

@@ -35,7 +35,7 @@ pub static WORKLOAD: Workload = Workload {
     about: "An archiver that is killed again and again, revocations, and restores into a second \
             cluster",
     prefix: KEY,
-    runner: Runner::Single(|state| Box::pin(run(state.client(0, false)))),
+    runner: Runner::Single(|state| Box::pin(run(state.client_preferring(0)))),
     minimum: |_| vec![(Function::Restore, 3)],
     final_check: None,
 };
@@ -222,7 +222,7 @@ impl Administrator {
         let (_, restored) = records::read(&connection).await.map_err(|error| error.to_string())?;
         let named = ["kept_revocations", "undone_revocations"]
             .iter()
-            .filter_map(|it| cluster.report[it].as_array());
+            .filter_map(|field| cluster.report[field].as_array());
         let (state, revision) = (self.client.state(), cluster.source_revision());
         let keys = cluster.keys().await?;
 

@@ -21,7 +21,7 @@ use crate::history::{Event, Kind, Recorder};
 /// Time limit of one operation.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause of a client that reached no member.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Pause before a member is asked again in a final check.
 const AGAIN: Duration = Duration::from_millis(100);
 /// See [`RunState::overtime`].
@@ -128,12 +128,30 @@ impl RunState {
         Ok(())
     }
 
-    /// Creates a client that prefers the member `home`. If `only` is set, it uses no other member.
-    pub fn client(&self, home: usize, only: bool) -> RecordingClient {
+    /// Creates a client that uses the member `home`, and fails over to the other members.
+    pub fn client_preferring(&self, home: usize) -> RecordingClient {
+        self.client(home, false)
+    }
+
+    /// Creates a client that uses only the member `home`.
+    pub fn client_pinned_to(&self, home: usize) -> RecordingClient {
+        self.client(home, true)
+    }
+
+    fn client(&self, home: usize, is_pinned: bool) -> RecordingClient {
         let process = self.process();
         let rng = ChaCha8Rng::seed_from_u64(self.seed ^ ((process as u64 + 1) << 32));
         let (state, connection, channel) = (self.clone(), None, None);
-        RecordingClient { state, process, home, only, timeout: TIMEOUT, connection, channel, rng }
+        RecordingClient {
+            state,
+            process,
+            home,
+            is_pinned,
+            timeout: TIMEOUT,
+            connection,
+            channel,
+            rng,
+        }
     }
 }
 
@@ -142,7 +160,7 @@ pub struct RecordingClient {
     state: RunState,
     process: i64,
     home: usize,
-    only: bool,
+    is_pinned: bool,
     timeout: Duration,
     connection: Option<Client>,
     channel: Option<Channel>,
@@ -194,8 +212,11 @@ impl RecordingClient {
     /// Its connection, which is kept until the next error; `None` if no member answers.
     pub async fn connection(&mut self) -> Option<Client> {
         if self.connection.is_none() {
-            let members =
-                if self.only { vec![self.home] } else { self.state.directory.all_from(self.home) };
+            let members = if self.is_pinned {
+                vec![self.home]
+            } else {
+                self.state.directory.all_from(self.home)
+            };
             // While all clients renew their certificates, a handshake can take longer than a short
             // operation.
             let connected =
@@ -217,14 +238,18 @@ impl RecordingClient {
             self.channel = connected.ok().and_then(Result::ok);
         }
         if self.channel.is_none() {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         self.channel.clone()
     }
 
     /// Returns a random member, or the home member if the client is restricted to it.
     pub fn any_member(&mut self) -> usize {
-        if self.only { self.home } else { self.rng.random_range(0..self.state.directory.len()) }
+        if self.is_pinned {
+            self.home
+        } else {
+            self.rng.random_range(0..self.state.directory.len())
+        }
     }
 
     /// Runs a put as one operation. Returns its end event if it was done.
@@ -241,7 +266,7 @@ impl RecordingClient {
         answer: impl FnOnce(&mut Event, T),
     ) -> Option<Event> {
         let Some(connection) = self.connection().await else {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             return None;
         };
 

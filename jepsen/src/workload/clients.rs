@@ -53,7 +53,13 @@ impl RunningClients {
                 Runner::Clients(run) => {
                     for number in 0..clients {
                         // Every second client uses only one member.
-                        running.clients.spawn(run(state.client(number % nodes, number % 2 == 1)));
+                        let home = number % nodes;
+                        let client = if number % 2 == 1 {
+                            state.client_pinned_to(home)
+                        } else {
+                            state.client_preferring(home)
+                        };
+                        running.clients.spawn(run(client));
                     }
                 }
                 Runner::Single(run) => drop(running.clients.spawn(run(state.clone()))),

@@ -79,7 +79,7 @@ const REPLICAS: u64 = 6;
 /// Time limit of a deployment, and of every other wait.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the cluster must write nothing. Its slowest loop checks the alerts every 5 s.
-const QUIET: Duration = Duration::from_secs(6);
+const IDLE_PERIOD: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 struct Fleet {
@@ -260,7 +260,9 @@ impl Fleet {
     fn start_host(&self, host: usize) -> Result<Process, String> {
         let directory = &self.run.directory;
         let mut command;
-        if let Some(go) = self.go.as_ref().filter(|_| host.is_multiple_of(2)) {
+        if let Some(go) = &self.go
+            && host.is_multiple_of(2)
+        {
             command = Command::new(&go.host);
             command.args([host, WORKERS_PER_HOST].map(|number| number.to_string()));
         } else {
@@ -351,7 +353,7 @@ impl Fleet {
         };
 
         let channel =
-            self.run.client(0, false).channel().await.ok_or("a member does not respond")?;
+            self.run.client_preferring(0).channel().await.ok_or("a member does not respond")?;
         managers::apply(channel, 0, change).await.map(drop).map_err(text)
     }
 
@@ -415,7 +417,10 @@ impl Fleet {
             let sessions: Vec<usize> = (0..directory.len()).map(count).collect();
 
             let is_spread = sessions.iter().all(|count| *count >= WORKERS / sessions.len() / 5);
-            if is_spread && sessions.iter().sum::<usize>() == WORKERS && changed.elapsed() > QUIET {
+            if is_spread
+                && sessions.iter().sum::<usize>() == WORKERS
+                && changed.elapsed() > IDLE_PERIOD
+            {
                 return Ok(());
             }
 

@@ -127,7 +127,7 @@ async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) ->
 
 /// Waits until all keys are deleted; no client renews a lease any more.
 async fn await_expiry(state: RunState, limit: Duration) -> Result<(), String> {
-    let mut client = state.client(0, false);
+    let mut client = state.client_preferring(0);
     let began = Instant::now();
     while held(&mut client, LEASED, None).await != Some(0) {
         if began.elapsed() > limit {

@@ -46,7 +46,7 @@ const TTL: Duration = Duration::from_secs(2);
 /// Polling interval while the lock is held by another client.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of writes by each holder.
-const WRITES: u32 = 3;
+const WRITES_PER_HOLDER: u32 = 3;
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
@@ -61,7 +61,7 @@ async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
         if careless {
             until_lost(&mut client, of, token).await;
         }
-        for _ in 0..WRITES {
+        for _ in 0..WRITES_PER_HOLDER {
             count += 1;
             write(&mut client, of, token, count, fenced).await;
             client.think().await;

@@ -42,11 +42,11 @@ async fn ask(state: &RunState, member: usize, key: Option<&str>) -> bool {
     let response = |end: &mut Event, members: Vec<Member>| {
         end.elements = members
             .iter()
-            .map(|one| format!("{} {}", one.record.id, one.record.name).into())
+            .map(|member| format!("{} {}", member.record.id, member.record.name).into())
             .collect();
         end.elements.sort();
     };
-    let mut client = state.client(member, true);
+    let mut client = state.client_pinned_to(member);
     client
         .operate(invoke, async |connection: Client| connection.members().await, response)
         .await

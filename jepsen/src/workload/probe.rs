@@ -21,12 +21,12 @@ pub static WORKLOAD: Workload = Workload {
 };
 
 /// Interval between two writes through a member.
-const PAUSE: Duration = Duration::from_millis(100);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 async fn run(state: RunState) {
     let mut members = JoinSet::new();
     for member in 0..state.directory.len() {
-        members.spawn(beat(state.client(member, true)));
+        members.spawn(beat(state.client_pinned_to(member)));
     }
     while let Some(ended) = members.join_next().await {
         ended.expect("a client of one member does not panic");
@@ -42,7 +42,7 @@ async fn beat(mut client: RecordingClient) {
         if client.put(Event::new(Function::Probe).with_key(key.as_str()), request).await.is_some() {
             client.state().beat(client.home());
         }
-        sleep(PAUSE).await;
+        sleep(WRITE_INTERVAL).await;
     }
 }
 
@@ -52,6 +52,6 @@ pub async fn await_all_members(state: &RunState, limit: Duration) {
     let (began, before) = (Instant::now(), state.beats());
     let is_behind = || state.beats().iter().zip(&before).any(|(now, before)| now == before);
     while is_behind() && began.elapsed() < limit {
-        sleep(PAUSE / 4).await;
+        sleep(WRITE_INTERVAL / 4).await;
     }
 }

@@ -29,7 +29,7 @@ pub static WORKLOAD: Workload = Workload {
 /// Number of keys.
 const KEYS: u32 = 24;
 /// Number of revisions that a compaction keeps.
-const KEPT: i64 = 200;
+const RETAINED_REVISIONS: i64 = 200;
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient) {
@@ -37,7 +37,7 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         let end = match client.rng().random_range(0..100) {
             0 => {
-                let revision = client.state().needed().min(known - KEPT) - 1;
+                let revision = client.state().needed().min(known - RETAINED_REVISIONS) - 1;
                 compact(&mut client, revision).await
             }
             1..40 => {
@@ -95,7 +95,7 @@ fn random_query(client: &mut RecordingClient, known: i64) -> RangeQuery {
     };
     let revision = match rng.random_range(0..20) {
         0..10 => 0,
-        10..18 => rng.random_range((known - 2 * KEPT).max(1)..=known),
+        10..18 => rng.random_range((known - 2 * RETAINED_REVISIONS).max(1)..=known),
         18 => rng.random_range(1..=known),
         _ => known + 100_000,
     };

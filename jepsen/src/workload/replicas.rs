@@ -26,7 +26,7 @@ pub static WORKLOAD: Workload = Workload {
 };
 
 /// Minimum time between two rounds.
-const PAUSE: Duration = Duration::from_secs(3);
+const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a round is at least this many times as long as the round, which reads all
 /// data.
 const PAUSE_FACTOR: u32 = 10;
@@ -48,7 +48,7 @@ async fn run(state: RunState) {
             }
         }
 
-        let until = Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
+        let until = Instant::now() + ROUND_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         while !state.is_over() && Instant::now() < until {
             sleep(Duration::from_millis(50)).await;
         }
@@ -66,7 +66,7 @@ async fn ask(state: &RunState, member: usize, revision: i64, key: Option<&str>) 
         end.detail = Some(Detail::new(&(hash.revision, hash.compacted)));
     };
 
-    let mut client = state.client(member, true);
+    let mut client = state.client_pinned_to(member);
     if key == Some(END) {
         client = client.with_timeout(LONGEST);
     }

@@ -35,7 +35,7 @@ pub static OF_ALL_KEYS: Workload = Workload {
     name: "rollback-all",
     about: "Rollbacks and undos of all keys; not with register, append, set, ranges or bank",
     prefix: "",
-    runner: Runner::Single(|state| Box::pin(run_on_all(state.client(0, false)))),
+    runner: Runner::Single(|state| Box::pin(run_on_all(state.client_preferring(0)))),
     minimum: |run| vec![(Function::Rollback, run.seconds / 10)],
     final_check: None,
 };
@@ -46,7 +46,7 @@ const PREFIX: &str = "z/";
 const FEW: &str = "z/few/";
 const KEYS: u32 = 40;
 /// Maximum number of writes between creating a rollback point and rolling back.
-const WRITES: u32 = 30;
+const MAX_WRITES_PER_ROLLBACK: u32 = 30;
 /// A rollback that takes longer has an unknown outcome.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Rollback points expire after this time, in case their client did not receive a response.
@@ -67,14 +67,16 @@ async fn run(mut client: RecordingClient) {
         let point = format!("jepsen-{}-{count}", client.process());
         let created = create_point(&mut client, &point).await;
 
-        for write in 0..client.rng().random_range(1..WRITES) {
+        for write in 0..client.rng().random_range(1..MAX_WRITES_PER_ROLLBACK) {
             if client.is_over() {
                 return;
             }
             let value = format!("{}-{count}-{write}", client.process());
             let written = draft(&mut client, value).await;
             client.think().await;
-            if let Some(revision) = written.filter(|_| client.rng().random_bool(0.2)) {
+            if let Some(revision) = written
+                && client.rng().random_bool(0.2)
+            {
                 undo(&mut client, revision, FEW).await;
             }
         }
@@ -84,7 +86,9 @@ async fn run(mut client: RecordingClient) {
         }
 
         let before = roll_back(&mut client, &point, FEW).await;
-        if let Some(before) = before.filter(|_| client.rng().random_bool(0.5)) {
+        if let Some(before) = before
+            && client.rng().random_bool(0.5)
+        {
             let value = format!("{}-{count}-undone", client.process());
             draft(&mut client, value).await;
             roll_back(&mut client, &before, FEW).await;

@@ -21,9 +21,9 @@ pub static WORKLOAD: Workload = Workload {
 };
 
 /// Elements read in one request.
-const PAGE: i64 = 10_000;
+const PAGE_SIZE: i64 = 10_000;
 
-/// Works until the run is over.
+/// Adds elements until the run is over.
 async fn run(mut client: RecordingClient) {
     let mut count = 0;
     while !client.is_over() {
@@ -40,7 +40,7 @@ async fn run(mut client: RecordingClient) {
 async fn read_everywhere(state: RunState, limit: Duration) -> Result<(), String> {
     let ask = |state: RunState, member| async move {
         let invoke = Event::new(Function::FinalRead);
-        let mut client = state.client(member, true);
+        let mut client = state.client_pinned_to(member);
         client.operate(invoke, read_all, |end, elements| end.elements = elements).await.is_some()
     };
     state.check_each("all elements", limit, ask).await
@@ -48,23 +48,24 @@ async fn read_everywhere(state: RunState, limit: Duration) -> Result<(), String>
 
 async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error> {
     let all_elements = KeyRange::prefix(ELEMENT);
-    let mut request = RangeRequest::new(all_elements.clone()).limit(PAGE).keys_only();
+    let mut request = RangeRequest::new(all_elements.clone()).limit(PAGE_SIZE).keys_only();
     let mut elements = Vec::new();
     let mut first = None;
     loop {
         let (header, page) = connection.range(request.clone()).await?;
         // Later pages are read at the revision of the first.
-        let at = first.get_or_insert(header).to_owned();
+        let first_header = first.get_or_insert(header).to_owned();
         elements
             .extend(page.kvs.iter().map(|kv| SharedStr::from(String::from_utf8_lossy(&kv.key))));
 
-        let Some(last) = page.kvs.last().filter(|_| page.more) else {
-            return Ok((at, elements));
+        let (true, Some(last)) = (page.more, page.kvs.last()) else {
+            return Ok((first_header, elements));
         };
 
+        // Appending a zero byte gives the smallest key that is greater than the last key.
         let mut next = last.key.to_vec();
         next.push(0);
         request.range = KeyRange::span(next, all_elements.end.clone());
-        request.revision = at.revision;
+        request.revision = first_header.revision;
     }
 }

@@ -70,7 +70,9 @@ async fn run(mut client: RecordingClient) {
         }
 
         let foreign = open.iter().find(|task| task.node.is_some() && task.node != node);
-        if let Some(task) = foreign.filter(|_| client.rng().random_bool(0.05)) {
+        if let Some(task) = foreign
+            && client.rng().random_bool(0.05)
+        {
             report(&mut client, &mut worker, &task.id, TaskState::Running).await;
         }
     }
@@ -166,7 +168,7 @@ async fn look(client: &mut RecordingClient, id: &str) {
 async fn finish(state: RunState, limit: Duration) -> Result<(), String> {
     state
         .check_each("all tasks", limit, |state, member| {
-            list(state.client(member, true).with_timeout(limit))
+            list(state.client_pinned_to(member).with_timeout(limit))
         })
         .await
 }

@@ -78,7 +78,9 @@ impl Watcher {
                 Ok(Ok(Some(WatchBatch::Part(change)))) => parts.push(change),
                 Ok(Ok(Some(WatchBatch::Progress(revision)))) => {
                     if parts.first().is_some_and(|part| part.revision <= revision) {
-                        parts.drain(..).for_each(|part| record_events(&self.state, event, &part));
+                        for part in parts.drain(..) {
+                            record_events(&self.state, event, &part);
+                        }
                         self.next = revision + 1;
                         self.state.record_received(self.process, self.next);
                     }

@@ -25,13 +25,13 @@ pub static WORKLOAD: Workload = Workload {
 };
 
 /// Interval between two heartbeats or reads.
-const PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 async fn run(mut client: RecordingClient) {
     let Some(mut worker) = Worker::enroll(&mut client).await else { return };
     let (id, mut is_late) = (worker.id, client.state().overtime());
     while !client.is_over() {
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
         if !is_back(&mut client, &mut worker).await {
             continue;
         }
@@ -47,7 +47,7 @@ async fn run(mut client: RecordingClient) {
 
         worker.disconnect();
         while !is_late() && !is_reported(&mut client, id).await {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -77,5 +77,5 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
 
 async fn state_of(connection: Client, id: NodeId) -> Result<WorkerState, Error> {
     let record = Orchestrator::new(connection, SystemClock).worker(id).await?;
-    Ok(record.map_or(WorkerState::Unknown, |it| it.state))
+    Ok(record.map_or(WorkerState::Unknown, |record| record.state))
 }

@@ -37,8 +37,12 @@ impl CommandOutput {
     /// # Errors
     /// The command failed, or printed something else.
     pub fn result(self) -> Result<Value, Self> {
+        if self.code != Some(0) {
+            return Err(self);
+        }
+
         let last = self.stdout.lines().next_back().and_then(|line| serde_json::from_str(line).ok());
-        last.filter(|_| self.code == Some(0)).ok_or(self)
+        last.ok_or(self)
     }
 
     /// The only JSON value that a command printed, which must have succeeded.

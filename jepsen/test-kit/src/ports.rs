@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 const PORTS: Range<u16> = 10_000..30_000;
 /// The number of ports that a process reserves at a time.
-const BLOCK: u16 = 20;
+const PORTS_PER_BLOCK: u16 = 20;
 
 /// Returns a loopback address whose port is free for both UDP and TCP.
 ///
@@ -37,13 +37,13 @@ pub fn free_addr() -> Result<SocketAddr, String> {
 /// kernel frees the name when this process exits. Each process starts its search at a different
 /// block, so that a block is rarely reused immediately.
 fn reserve() -> Option<Range<u16>> {
-    let blocks = PORTS.step_by(BLOCK.into());
+    let blocks = PORTS.step_by(PORTS_PER_BLOCK.into());
     let (count, skipped) = (blocks.len(), std::process::id() as usize % blocks.len());
     blocks.cycle().skip(skipped).take(count).find_map(|first| {
         let name =
             unix::SocketAddr::from_abstract_name(format!("raft-kv-test-ports-{first}")).ok()?;
         std::mem::forget(UnixDatagram::bind_addr(&name).ok()?);
-        Some(first..first + BLOCK)
+        Some(first..first + PORTS_PER_BLOCK)
     })
 }
 

@@ -11,7 +11,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// The bounds of the pause between two polls. Within them, the pause is three times as long as the
 /// last poll took, because a poll often starts a process.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
+const POLL_INTERVAL_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(200));
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
@@ -60,6 +61,8 @@ pub(crate) fn poll<T>(limit: Duration, mut check: impl FnMut() -> Option<T>) -> 
         if value.is_some() || began.elapsed() > limit {
             return value;
         }
-        thread::sleep((3 * check_began.elapsed()).clamp(PAUSE.0, PAUSE.1));
+        thread::sleep(
+            (3 * check_began.elapsed()).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1),
+        );
     }
 }

@@ -179,8 +179,10 @@ mod tests {
         let files = ["docs/src/a.md", "docs/src/b.md", "x.rs", "c.md", ALERTS].map(str::to_owned);
 
         let found = broken(top.path(), &files);
-        let findings: Vec<(usize, &str)> =
-            found.iter().map(|one| (one.line, one.text.split(' ').nth(2).unwrap())).collect();
+        let findings: Vec<(usize, &str)> = found
+            .iter()
+            .map(|finding| (finding.line, finding.text.split(' ').nth(2).unwrap()))
+            .collect();
         let expect =
             [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../../../docs/src/b.md#one")];
         assert_eq!(findings, expect);

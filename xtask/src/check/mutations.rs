@@ -66,7 +66,11 @@ mod tests {
         let sources =
             [("src/mutation.rs", declaration), ("tests/a.rs", "Mutation::SkipA"), (path, text)];
         let findings = undetected(&sources.map(|(path, text)| (path.to_owned(), text.to_owned())));
-        assert_eq!(findings.iter().map(|one| one.line).collect::<Vec<_>>(), expect, "{text}");
+        assert_eq!(
+            findings.iter().map(|finding| finding.line).collect::<Vec<_>>(),
+            expect,
+            "{text}"
+        );
     }
 
     #[test]

@@ -55,7 +55,7 @@ mod tests {
     fn missing_files_are_found() {
         let files = ["a/src/node/reads.rs", "docs/src/page.md"].map(str::to_owned);
         let found = |path: &str, text: &str| {
-            missing(path, text, &files).iter().map(|one| one.line).collect::<Vec<_>>()
+            missing(path, text, &files).iter().map(|finding| finding.line).collect::<Vec<_>>()
         };
         let text = "# `node/reads` `src/node` `reads.rs` `src/page.md` `_rk/t/ID` `a/` `x`\n\
                     # `ode/reads`\n\

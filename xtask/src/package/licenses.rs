@@ -35,7 +35,9 @@ pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
         license: text(&package["license"]).replace(" / ", " OR ").replace('/', " OR "),
         source: Path::new(&text(&package["manifest_path"])).with_file_name(""),
     });
-    Ok(components.filter(|it| linked.contains(&*format!("{} v{}", it.name, it.version))).collect())
+    Ok(components
+        .filter(|component| linked.contains(&*format!("{} v{}", component.name, component.version)))
+        .collect())
 }
 
 /// Returns a list of all components, followed by the text of each distinct license.

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::files::create;
 use crate::workspace::{Workspace, run};
 
-/// What all packages of a release have in common.
+/// The metadata that all packages of a release share.
 pub struct Release<'a> {
     pub workspace: &'a Workspace,
     /// The version of the server.

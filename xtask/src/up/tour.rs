@@ -16,7 +16,7 @@ use super::workers::Workers;
 use crate::workspace::now;
 
 /// Number of writes that are acknowledged before the leader is killed.
-const WRITES: usize = 30;
+const WRITES_BEFORE_KILL: usize = 30;
 /// Maximum time without a leader. The target is much lower (see benches/README.md); this limit
 /// allows for a busy machine.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +95,7 @@ pub fn run(binary: &Path, dir: &Path, check: bool) -> Result<(), String> {
     };
 
     let existed = tour.cluster.existed();
-    tour.cluster.managers = program.filter(|_| !existed);
+    tour.cluster.managers = if existed { None } else { program };
     let steps: Vec<&TourStep> = match tour.cluster.managers {
         Some(_) => STEPS.iter().chain(WORKER_STEPS).collect(),
         None => STEPS.iter().collect(),
@@ -201,15 +201,15 @@ impl Tour {
 
     fn write_more(&mut self) -> Result<String, String> {
         let started = Instant::now();
-        for number in 0..WRITES {
+        for number in 0..WRITES_BEFORE_KILL {
             let endpoint = self.url(number % self.cluster.members().len());
             self.put(&endpoint, &format!("key-{number:03}"), &format!("value {number}"))?;
         }
 
-        let each = started.elapsed().as_secs_f64() * 1000.0 / WRITES as f64;
-        let count = self.await_events(1 + WRITES)?;
+        let each = started.elapsed().as_secs_f64() * 1000.0 / WRITES_BEFORE_KILL as f64;
+        let count = self.await_events(1 + WRITES_BEFORE_KILL)?;
         Ok(format!(
-            "{WRITES} puts, {each:.1} ms each including process start and TLS handshake; the \
+            "{WRITES_BEFORE_KILL} puts, {each:.1} ms each including process start and TLS handshake; the \
              watcher received {count} events"
         ))
     }
@@ -340,8 +340,8 @@ impl Tour {
 
         let mut examples =
             vec!["raft-kv put greeting hello", "etcdctl get greeting", "raft-kv member ls"];
-        if let Some(program) =
-            self.workers.program.as_ref().filter(|_| self.cluster.managers.is_some())
+        if self.cluster.managers.is_some()
+            && let Some(program) = &self.workers.program
         {
             println!(
                 "  export ORCHESTRATOR_DATA_DIR={}",
@@ -405,8 +405,9 @@ impl Tour {
     /// The index of the leader; waits a short time if there is none.
     fn find_leader(&self) -> Result<usize, String> {
         // A member may still report a leader that was just killed, so only running members count.
-        let running =
-            || self.cluster.members().iter().enumerate().filter(|(_, it)| it.process.is_some());
+        let running = || {
+            self.cluster.members().iter().enumerate().filter(|(_, member)| member.process.is_some())
+        };
         let leader_of = |url: &str| {
             let info = self.cluster.call(url, &["status"]).ok()?;
             running().find(|(_, member)| info["leader"] == member.id).map(|(index, _)| index)

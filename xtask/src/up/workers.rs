@@ -195,7 +195,9 @@ impl Workers {
     /// Ends the workers and their tasks.
     pub fn stop(&mut self) {
         // Stop the workers gracefully, so that they stop their tasks.
-        self.workers.drain(..).flatten().for_each(|worker| drop(worker.stop()));
+        for worker in self.workers.drain(..).flatten() {
+            let _ = worker.stop();
+        }
     }
 
     fn deploy_web(&self, cluster: &Cluster, line: &str, replicas: usize) -> Result<String, String> {
@@ -276,7 +278,9 @@ fn running_task(row: &Value) -> Option<Task> {
 /// The number of tasks on each worker.
 fn spread(tasks: &BTreeSet<Task>) -> String {
     let mut each: BTreeMap<&str, usize> = BTreeMap::new();
-    tasks.iter().for_each(|task| *each.entry(&task.node).or_default() += 1);
+    for task in tasks.iter() {
+        *each.entry(&task.node).or_default() += 1;
+    }
     each.iter().map(|(node, count)| format!("{node} {count}")).collect::<Vec<_>>().join(", ")
 }
 

@@ -47,7 +47,7 @@ struct Arguments {
 }
 
 /// The interval between progress messages.
-const PROGRESS: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 struct Summary {
@@ -110,7 +110,7 @@ async fn print_progress(
     began: Instant,
 ) {
     loop {
-        tokio::time::sleep(PROGRESS).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         let (asked, seconds) =
             (request_count.load(Ordering::Relaxed), began.elapsed().as_secs_f64());
         let total = total.lock();

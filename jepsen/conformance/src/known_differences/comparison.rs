@@ -42,7 +42,7 @@ pub struct Comparison<'a> {
     /// The responses to a request, first from etcd and then from the server under test.
     pub answers: Option<(&'a ApiResponse, &'a ApiResponse)>,
     /// The items that a stream has received, first from etcd and then from the server under test.
-    pub lines: Option<(&'a WatchItems, &'a WatchItems)>,
+    pub items: Option<(&'a WatchItems, &'a WatchItems)>,
     /// How a stream has ended, first on etcd and then on the server under test.
     pub ends: (StreamEnd, StreamEnd),
 }

@@ -119,7 +119,9 @@ pub(super) fn keys_only_lease(case: &Comparison<'_>) -> bool {
 
 fn remove_leases(message: &RangeRequest, range: &mut RangeResponse) {
     if message.keys_only && message.sort_target != SortTarget::Value as i32 {
-        range.kvs.iter_mut().for_each(|kv| kv.lease = 0);
+        for kv in &mut range.kvs {
+            kv.lease = 0;
+        }
     }
 }
 
@@ -154,7 +156,8 @@ pub(super) fn ties(case: &Comparison<'_>) -> bool {
 
 fn txn_equal_except_ties(message: &TxnRequest, etcd: &TxnResponse, ours: &TxnResponse) -> bool {
     let ops = if etcd.succeeded { &message.success } else { &message.failure };
-    let summary = |one: &TxnResponse| (one.header, one.succeeded, one.responses.len());
+    let summary =
+        |response: &TxnResponse| (response.header, response.succeeded, response.responses.len());
     if summary(etcd) != summary(ours) || ops.len() != etcd.responses.len() {
         return false;
     }
@@ -181,7 +184,9 @@ fn txn_equal_except_ties(message: &TxnRequest, etcd: &TxnResponse, ours: &TxnRes
 /// limit can truncate a group of such keys, in which case only the size of that last group has to
 /// agree.
 fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeResponse) -> bool {
-    let summary = |one: &RangeResponse| (one.header, one.count, one.more, one.kvs.len());
+    let summary = |response: &RangeResponse| {
+        (response.header, response.count, response.more, response.kvs.len())
+    };
     if message.sort_target == 0 || summary(etcd) != summary(ours) {
         return false;
     }
@@ -194,10 +199,10 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
         _ => (0, kv.value.clone()),
     };
 
-    let order = |one: &RangeResponse| one.kvs.iter().map(sort_value).collect::<Vec<_>>();
-    let truncated_group = etcd.kvs.last().map(sort_value).filter(|_| etcd.more);
-    let complete_groups = |one: &RangeResponse| {
-        let mut kept: Vec<KeyValue> = one
+    let order = |response: &RangeResponse| response.kvs.iter().map(sort_value).collect::<Vec<_>>();
+    let truncated_group = if etcd.more { etcd.kvs.last().map(sort_value) } else { None };
+    let complete_groups = |response: &RangeResponse| {
+        let mut kept: Vec<KeyValue> = response
             .kvs
             .iter()
             .filter(|kv| truncated_group.as_ref() != Some(&sort_value(kv)))
@@ -206,9 +211,9 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
         kept.sort_by(|a, b| a.key.cmp(&b.key));
         kept
     };
-    let distinct = |one: &RangeResponse| {
-        let keys: BTreeSet<_> = one.kvs.iter().map(|kv| &kv.key).collect();
-        keys.len() == one.kvs.len()
+    let distinct = |response: &RangeResponse| {
+        let keys: BTreeSet<_> = response.kvs.iter().map(|kv| &kv.key).collect();
+        keys.len() == response.kvs.len()
             && keys.iter().all(|key| contains(&message.key, &message.range_end, key))
     };
 
@@ -248,10 +253,14 @@ pub(super) fn permission_order(case: &Comparison<'_>) -> bool {
     let Some((ApiResponse::RoleGet(etcd), ApiResponse::RoleGet(ours))) = case.answers else {
         return false;
     };
-    let keys = |perms: &[Permission]| perms.iter().map(|one| one.key.clone()).collect::<Vec<_>>();
+    let keys = |perms: &[Permission]| {
+        perms.iter().map(|permission| permission.key.clone()).collect::<Vec<_>>()
+    };
     let sorted = |perms: &[Permission]| {
         let mut perms = perms.to_vec();
-        perms.sort_by_key(|one| (one.key.clone(), one.range_end.clone(), one.perm_type));
+        perms.sort_by_key(|permission| {
+            (permission.key.clone(), permission.range_end.clone(), permission.perm_type)
+        });
         perms
     };
 

@@ -33,8 +33,8 @@ pub(super) fn matches(case: &Comparison<'_>, name: &str) -> bool {
 
 /// The known differences that explain all items that differ. `None` if one item has no explanation.
 fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
-    let (etcd, ours) = case.lines?;
-    let of = |lines: &WatchItems, id: &i64| lines.get(id).cloned().unwrap_or_default();
+    let (etcd, ours) = case.items?;
+    let items_of = |items: &WatchItems, id: &i64| items.get(id).cloned().unwrap_or_default();
     let ids: BTreeSet<i64> = etcd.keys().chain(ours.keys()).copied().collect();
     let mut names = BTreeSet::new();
 
@@ -43,15 +43,15 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
     }
 
     for id in ids {
-        let (left, right) = (of(etcd, &id), of(ours, &id));
+        let (left, right) = (items_of(etcd, &id), items_of(ours, &id));
         if left == right {
             continue;
         }
         let rejected = id == REJECTED_ID;
         names.insert(if rejected {
-            rejections(case, &left, &right)?
+            explain_rejections(case, &left, &right)?
         } else {
-            watch(case, id, &left, &right)?
+            explain_watch(case, id, &left, &right)?
         });
     }
 
@@ -69,25 +69,26 @@ fn ends_without_login(case: &Comparison<'_>, ours: &WatchItems) -> bool {
 }
 
 /// Compares rejected watches one by one. Only the reason for an empty range may differ.
-fn rejections(
+fn explain_rejections(
     case: &Comparison<'_>,
     etcd: &[WatchItem],
     ours: &[WatchItem],
 ) -> Option<&'static str> {
-    let has_reason = |line: &WatchItem, text: &str| {
-        *line == WatchItem::Canceled { compact_revision: 0, reason: text.to_owned() }
+    let has_reason = |item: &WatchItem, text: &str| {
+        *item == WatchItem::Canceled { compact_revision: 0, reason: text.to_owned() }
     };
-    let has_empty_range = creates(case).any(|one| is_empty(key_of(one), &one.range_end));
+    let has_empty_range = creates(case).any(|create| is_empty(key_of(create), &create.range_end));
     let is_expected = case.may_be_denied()
         && has_empty_range
         && etcd.len() == ours.len()
         && etcd.iter().zip(ours).all(|(etcd, ours)| {
-            etcd == ours || has_reason(etcd, DENIED) && has_reason(ours, EMPTY)
+            etcd == ours || (has_reason(etcd, DENIED) && has_reason(ours, EMPTY))
         });
     is_expected.then_some(EMPTY_RANGE)
 }
 
-fn watch(
+/// Returns the known difference that explains why the two servers sent different items to watch `id`.
+fn explain_watch(
     case: &Comparison<'_>,
     id: i64,
     etcd: &[WatchItem],
@@ -100,7 +101,7 @@ fn watch(
         return Some(PERMISSION_REVOKED);
     }
     let starts_at_compaction =
-        case.compacted > 0 && creates(case).any(|one| one.start_revision == case.compacted);
+        case.compacted > 0 && creates(case).any(|create| create.start_revision == case.compacted);
     (starts_at_compaction && has_previous_values(etcd, ours, case.compacted))
         .then_some(PREVIOUS_VALUE)
 }
@@ -128,7 +129,7 @@ fn ends_by_permission(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
 /// Whether `ours` equals `etcd` except for previous values of keys that changed at the compacted
 /// revision.
 fn has_previous_values(etcd: &[WatchItem], ours: &[WatchItem], compacted: i64) -> bool {
-    let is_at_compaction = |line: &WatchItem| match line {
+    let is_at_compaction = |item: &WatchItem| match item {
         WatchItem::Event(event) => event.kv.as_ref().is_some_and(|kv| kv.mod_revision == compacted),
         _ => false,
     };
@@ -140,8 +141,8 @@ fn has_previous_values(etcd: &[WatchItem], ours: &[WatchItem], compacted: i64) -
 
 /// Returns the event without its previous value, provided that the value belongs to the same key
 /// and is older.
-fn without_previous(line: &WatchItem) -> Option<WatchItem> {
-    let WatchItem::Event(event) = line else { return None };
+fn without_previous(item: &WatchItem) -> Option<WatchItem> {
+    let WatchItem::Event(event) = item else { return None };
     let (kv, prev) = (event.kv.as_ref()?, event.prev_kv.as_ref()?);
     let is_older = prev.key == kv.key && prev.mod_revision < kv.mod_revision;
     is_older.then(|| WatchItem::Event(Event { prev_kv: None, ..event.clone() }))

@@ -16,7 +16,8 @@ use crate::txn_checks::tests::{op, put, txn};
 
 const REVISION: i64 = 20;
 
-/// What the two servers really sent. The slightest change must make it an unknown difference.
+/// A pair of responses that the two servers really sent. The slightest change must make it an
+/// unknown difference.
 trait Example: Clone + Debug {
     /// The known difference that it matches.
     fn name(&self) -> Option<&'static str>;

@@ -13,8 +13,8 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 const TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 const EMPTY: &str = "mvcc: watcher range is empty";
 
-/// What watch 0 or -1 received on both servers, on a stream of `user`. The ID -1 stands for
-/// rejected watches.
+/// The items that watch 0 or -1 received from both servers, on a stream of `user`. The ID -1 stands
+/// for rejected watches.
 #[derive(Clone, Debug)]
 struct StreamLogs {
     user: Option<&'static str>,
@@ -26,7 +26,7 @@ struct StreamLogs {
 
 impl StreamLogs {
     fn new(id: i64, etcd: Vec<WatchItem>, ours: Vec<WatchItem>) -> Self {
-        let of = |lines| WatchItems::from([(id, lines), (5, vec![WatchItem::Created(REVISION)])]);
+        let of = |items| WatchItems::from([(id, items), (5, vec![WatchItem::Created(REVISION)])]);
         Self {
             user: Some("u0"),
             requests: vec![create("a", "", 3)],
@@ -45,15 +45,15 @@ impl Example for StreamLogs {
             revision: REVISION,
             compacted: COMPACTED,
             requests: &self.requests,
-            lines: Some((&self.etcd, &self.ours)),
+            items: Some((&self.etcd, &self.ours)),
             ends: self.ends.clone(),
             ..Comparison::default()
         })
     }
 }
 
-fn lines(lines: &mut WatchItems, id: i64) -> &mut Vec<WatchItem> {
-    lines.get_mut(&id).expect("the watch is there")
+fn items(items: &mut WatchItems, id: i64) -> &mut Vec<WatchItem> {
+    items.get_mut(&id).expect("the watch is there")
 }
 
 fn create(key: &'static str, range_end: &'static str, start_revision: i64) -> WatchRequest {
@@ -86,37 +86,37 @@ fn watch_ends_without_permission() {
     real.assert_known("watch-permission-revoked");
 
     // An event is lost, has another type, is added, or arrives in another order.
-    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).remove(1)));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(1, 22, None));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).insert(3, put(29)));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).swap(1, 2));
+    real.assert_unknown_if(|logs| drop(items(&mut logs.ours, 0).remove(1)));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0)[2] = event(1, 22, None));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0).insert(3, put(29)));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0).swap(1, 2));
 
     // The stream stops without a cancellation, or the watch is canceled for another reason.
-    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended(""));
+    real.assert_unknown_if(|logs| drop(items(&mut logs.ours, 0).pop()));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0)[3] = ended(""));
     real.assert_unknown_if(|logs| {
-        lines(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied")
+        items(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied")
     });
     real.assert_unknown_if(|logs| {
         let reason = DENIED.to_owned();
-        lines(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
+        items(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
     });
 
     // An event follows the cancellation, no event arrives, or the watch was never created.
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).push(put(23)));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).clear());
-    real.assert_unknown_if(|logs| *lines(&mut logs.ours, 0) = vec![ended(DENIED)]);
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0).push(put(23)));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0).clear());
+    real.assert_unknown_if(|logs| *items(&mut logs.ours, 0) = vec![ended(DENIED)]);
 
     // The user has all permissions.
     real.assert_unknown_if(|logs| logs.user = None);
     real.assert_unknown_if(|logs| logs.user = Some("root"));
 
     // Another watch of the stream differs.
-    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 5).push(put(21)));
+    real.assert_unknown_if(|logs| items(&mut logs.etcd, 5).push(put(21)));
     real.assert_unknown_if(|logs| drop(logs.ours.remove(&5)));
 
     let mut token = real;
-    lines(&mut token.ours, 0)[3] = ended(TOKEN);
+    items(&mut token.ours, 0)[3] = ended(TOKEN);
     assert_eq!(token.name(), Some("watch-permission-revoked"));
 }
 
@@ -124,13 +124,13 @@ fn watch_ends_without_permission() {
 fn stream_ends_without_login() {
     let unavailable = |text: &str| Some((14, text.to_owned()));
     let mut real = StreamLogs::new(0, vec![created(), put(21)], vec![created(), ended(TOKEN)]);
-    lines(&mut real.ours, 5).push(ended(TOKEN));
+    items(&mut real.ours, 5).push(ended(TOKEN));
     real.ends.1 = unavailable("the stream has no valid login; log in first");
     real.assert_known("stream-without-login");
 
     // A watch was still running, or had received a wrong event.
-    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 5).pop()));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).insert(1, put(29)));
+    real.assert_unknown_if(|logs| drop(items(&mut logs.ours, 5).pop()));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0).insert(1, put(29)));
     // The stream has ended for another reason, or on etcd.
     real.assert_unknown_if(|logs| logs.ends.1 = unavailable("etcdserver: no leader"));
     real.assert_unknown_if(|logs| logs.ends.0 = unavailable("etcdserver: no leader"));
@@ -148,12 +148,12 @@ fn empty_range_is_a_reason() {
     real.assert_known("empty-range");
     real.assert_unknown_if(|logs| logs.requests = vec![create("a", "b", 0)]);
     real.assert_unknown_if(|logs| {
-        lines(&mut logs.ours, -1)[1] = ended("mvcc: duplicate watch ID provided on the WatchStream")
+        items(&mut logs.ours, -1)[1] = ended("mvcc: duplicate watch ID provided on the WatchStream")
     });
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1)[1] = ended(TOKEN));
-    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, -1).pop()));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1).push(created()));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1)[2] = WatchItem::Created(REVISION + 1));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, -1)[1] = ended(TOKEN));
+    real.assert_unknown_if(|logs| drop(items(&mut logs.ours, -1).pop()));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, -1).push(created()));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, -1)[2] = WatchItem::Created(REVISION + 1));
     real.assert_unknown_if(|logs| logs.user = None);
     real.assert_unknown_if(|logs| logs.user = Some("root"));
     real.assert_unknown_if(|logs| drop(logs.ours.remove(&-1)));
@@ -170,14 +170,14 @@ fn previous_values_at_the_compacted_revision() {
         real.assert_known("previous-at-compaction");
 
         real.assert_unknown_if(|logs| {
-            lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED))
+            items(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED))
         });
-        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(0, 11, Some(COMPACTED)));
-        real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0)[1] = event(0, COMPACTED, Some(8)));
-        real.assert_unknown_if(|logs| drop(lines(&mut logs.etcd, 0).remove(1)));
-        real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
+        real.assert_unknown_if(|logs| items(&mut logs.ours, 0)[2] = event(0, 11, Some(COMPACTED)));
+        real.assert_unknown_if(|logs| items(&mut logs.etcd, 0)[1] = event(0, COMPACTED, Some(8)));
+        real.assert_unknown_if(|logs| drop(items(&mut logs.etcd, 0).remove(1)));
+        real.assert_unknown_if(|logs| drop(items(&mut logs.ours, 0).pop()));
         real.assert_unknown_if(|logs| {
-            lines(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1)
+            items(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1)
         });
         real.assert_unknown_if(|logs| logs.requests.clear());
     }
@@ -195,9 +195,9 @@ fn compacted_watch_is_canceled_once() {
     real.requests = vec![create("a", "", 3), cancel];
     real.assert_known("cancel-after-compaction");
     real.assert_unknown_if(|logs| drop(logs.requests.pop()));
-    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[1] = ended(""));
-    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0)[2] = ended(DENIED));
-    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0).push(put(21)));
+    real.assert_unknown_if(|logs| drop(items(&mut logs.ours, 0).pop()));
+    real.assert_unknown_if(|logs| items(&mut logs.ours, 0)[1] = ended(""));
+    real.assert_unknown_if(|logs| items(&mut logs.etcd, 0)[2] = ended(DENIED));
+    real.assert_unknown_if(|logs| items(&mut logs.etcd, 0).push(put(21)));
     real.assert_unknown_if(|logs| std::mem::swap(&mut logs.etcd, &mut logs.ours));
 }

@@ -98,11 +98,16 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     shut_down(nodes).await;
 }
 
-/// The bounds are those in docs/src/operate/quota.md.
+/// The bounds are based on "What takes disk space" in docs/src/operate/quota.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     const QUOTA: u64 = 1 << 20;
+    /// Enough rounds that their keys would exceed the bound on the files if they were kept.
+    const ROUNDS: usize = 150;
+    /// The space for the log's newest entries and for files that RocksDB has yet to compact.
+    const SLACK_BYTES: u64 = 128 << 20;
+
     let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
@@ -110,17 +115,14 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     client.set_quota(Some(QUOTA)).await.unwrap();
     client.create_point("point", NewPoint::default()).await.unwrap();
 
-    // The history is compacted in whole revisions, so it can exceed its limit by one of them.
-    let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
     let churn = async {
-        for round in 0..50 {
+        for round in 0..ROUNDS {
             let put = |job| TxnOp::Put(PutRequest::new(format!("job/{round}/{job:4000}"), ""));
             client
                 .txn(Txn { success: (0..100).map(put).collect(), ..Txn::default() })
                 .await
                 .unwrap();
             client.delete_with(DeleteRequest::new(KeyRange::prefix("job/"))).await.unwrap();
-            assert!(bytes_below(dir.path()) <= 2 * most_state + MIN_HISTORY_BYTES + (128 << 20));
         }
     };
 
@@ -133,6 +135,15 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
             .map(|pair| pair.map(|(key, value)| (key.len() + value.len()) as u64))
             .sum::<Result<u64, _>>()
     };
+
+    // The history is compacted in whole revisions, so it can exceed its limit by one of them.
+    let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
+
+    // The files are measured only after the archiver has stopped. While a backup runs, it holds
+    // hard links to the member's files, which `bytes_below` would count a second time.
+    let most_file_bytes = 2 * most_state + MIN_HISTORY_BYTES + SLACK_BYTES;
+    until("the files are small", async || bytes_below(dir.path()) <= most_file_bytes).await;
+
     let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
     until("the dead keys are removed", is_small).await;
 

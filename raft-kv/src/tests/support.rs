@@ -166,7 +166,7 @@ pub async fn new_client(node: &Node, name: &str, issued_for: IssuedFor) -> Clien
     connect(node, &issued(node, name, issued_for).await).await.unwrap()
 }
 
-/// The total size of the files below `path`, in bytes.
+/// The total size of the files below `path`, in bytes. A file is counted once for each of its links.
 pub(crate) fn bytes_below(path: &std::path::Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(path) else {
         return path.metadata().map_or(0, |file| file.len());

@@ -4,14 +4,15 @@
 //!
 //! Only the file systems that were mounted here are unmounted, even during a panic.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use test_kit::wait_for;
 
 /// The usual size of a member's disk. The file is sparse.
 pub const USUAL_BYTES: u64 = 2 * 1024 * 1024 * 1024;
@@ -26,7 +27,6 @@ const NO_FLUSH: &str = "2";
 const WRITE_LIMITS_FILE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
 /// How long a disk may stay busy before unmounting it fails.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
-const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A disk. Dropping it unmounts it.
 #[derive(Debug)]
@@ -202,13 +202,11 @@ impl Disk {
     /// The disk can be busy even though the caller has closed its files: if another thread is
     /// starting a process, that process holds copies of our descriptors until it calls `exec`.
     fn unmount(&mut self) -> Result<(), String> {
-        let began = Instant::now();
-        while let Err(error) = run("umount", &[&text(&self.mount)]) {
-            if began.elapsed() > UNMOUNT_TIMEOUT {
-                return Err(error);
-            }
-            thread::sleep(UNMOUNT_RETRY_INTERVAL);
-        }
+        let mount = text(&self.mount);
+        let mut last_error = String::new();
+        let try_unmount = || Ok(run("umount", &[&mount]).map_err(|error| last_error = error).ok());
+        wait_for("the disk is unmounted", UNMOUNT_TIMEOUT, try_unmount)
+            .map_err(|why| format!("{why}: {last_error}"))?;
 
         self.mounted = false;
         Ok(())
@@ -250,6 +248,7 @@ fn run(tool: &str, args: &[&str]) -> Result<Vec<u8>, String> {
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
+    use std::time::Instant;
 
     use super::*;
 

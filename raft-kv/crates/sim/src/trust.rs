@@ -11,6 +11,7 @@ use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, StateStore, StateView, read};
 use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::limits::DISTRUST_GRACE_PERIOD;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
     CertifiedNode, NodeId, NodeStanding, Role, RootDigest, RotationPhase, SealedSecret,
@@ -28,8 +29,6 @@ use crate::scheduler::span;
 /// How often a member checks its certificate during a rotation, and otherwise.
 const INTERVAL_DURING_ROTATION: Duration = Duration::from_millis(100);
 const USUAL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long connections stay open after their root is no longer trusted.
-const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Longest usual time until a new certificate is on the disk.
 const MAX_SAVE_TIME: Duration = Duration::from_millis(60);
 /// Timeout of a request that changes the CA.

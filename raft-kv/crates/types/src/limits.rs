@@ -51,6 +51,9 @@ pub const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(48 * 3600);
 /// How long a node may still use its previous certificate after the cluster first sees its new
 /// certificate. After that, connections that use the previous certificate are closed.
 pub const REPLACED_CERTIFICATE_GRACE: Duration = Duration::from_secs(2 * 60);
+/// How long a connection stays open after the root CA of its certificate is no longer trusted. This
+/// gives a node that already has a newer certificate time to reconnect.
+pub const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Maximum number of CA rotations that a node can miss and still reach the members. Members send up
 /// to this many cross-signed certificates along with their own, and many TLS clients reject longer
 /// chains.

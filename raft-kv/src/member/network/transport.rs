@@ -22,6 +22,7 @@ use raft_kv_types::{Index, KeyDigest, Member, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::other_members::OtherMembers;
+use crate::limits::DISTRUST_GRACE_PERIOD;
 use crate::member::context::MemberContext;
 use crate::runtime::{NodeRuntime, PeerTransport};
 
@@ -330,8 +331,6 @@ pub(crate) fn removed_message() -> String {
         .into()
 }
 
-/// How long connections stay open after their root is no longer trusted.
-const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Interval between checks of the open connections for certificates that have expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

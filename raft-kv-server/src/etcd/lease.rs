@@ -172,12 +172,12 @@ where
 }
 
 /// Renews a lease. As in etcd, a missing lease is not an error, and is reported with a TTL of 0. If
-/// the member is overloaded, the renewal is retried, which is safe, and the stream's later renewals
-/// wait for it.
+/// the member is overloaded, the renewal is retried, which is safe. The stream's later renewals run
+/// concurrently, but their responses wait for this one.
 async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     loop {
-        // Read the header before the renewal, so that the response never contains a revision at
-        // which the lease had already expired.
+        // `LeaseNotFound` carries no header, so the response for a missing lease uses this one. It
+        // is read first, so that its revision includes no write made after the renewal.
         let before = client.local_header().map_err(status)?;
         match client.keep_lease_alive(id).await {
             Ok((header, lease)) => {

@@ -219,9 +219,10 @@ impl ListenerBuilder {
             if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (state, _) = watch::channel(ListenerState::Open);
         let pool = etcd.own_client().memory_pool();
-        let fitting = (pool.sizes.connections + pool.sizes.spare) / limits::CLIENT_CONNECTION_BYTES;
+        let max_by_memory =
+            (pool.sizes.connections + pool.sizes.spare) / limits::CLIENT_CONNECTION_BYTES;
         let max_connections =
-            open_files::max_client_connections(open_files::raise_limit()).min(fitting);
+            open_files::max_client_connections(open_files::raise_limit()).min(max_by_memory);
         let connections = ConnectionSlots::new(max_connections);
 
         let mut tasks = start_leader_tasks(&etcd, workers.clone());

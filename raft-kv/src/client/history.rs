@@ -83,9 +83,9 @@ impl Client {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
 
-    /// Returns the keys that a revision changed to their previous values, and returns the number of
-    /// keys that were changed. The undo is a single new revision, which can itself be undone. If no
-    /// key needs to change, no revision is created.
+    /// Reverts a revision by restoring the previous value of each key that it changed. Returns the
+    /// number of reverted keys. The undo is a single new revision, which can itself be undone. If
+    /// no key needs to change, no revision is created.
     ///
     /// A restored key is attached to its previous lease if that lease still exists and the caller
     /// may use it. Otherwise, the key has no lease.

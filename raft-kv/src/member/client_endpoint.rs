@@ -15,6 +15,7 @@ use crate::member::network::addresses::{advertised_client, client_url, host_of};
 /// The socket of the etcd API and its advertised address.
 pub(crate) struct ClientEndpoint {
     pub(crate) listener: Option<TcpListener>,
+    /// The bound address and the advertised address, or `None` if the etcd API is disabled.
     pub(crate) addresses: Option<(SocketAddr, String)>,
     /// See [`Config::client_url`].
     url: Option<String>,
@@ -25,11 +26,12 @@ impl ClientEndpoint {
     /// member, that is reported instead, because it is the likely cause.
     pub(crate) fn for_new_member(config: &Config, addr: &str) -> Result<Self, StartError> {
         Self::bind(config.client_addr, config.advertise_client_addr.as_deref(), addr)
-            .or_else(|busy| {
+            .or_else(|error| {
                 if DataDir::holds_member(&config.data_dir) {
+                    // Called only for its error, which explains why the directory is unusable.
                     DataDir::open_vacant(&config.data_dir)?;
                 }
-                Err(busy)
+                Err(error)
             })?
             .with_url(config.client_url.clone())
     }
@@ -39,8 +41,8 @@ impl ClientEndpoint {
         Ok(Self { url, ..self })
     }
 
-    /// Binds the address. This happens before any file is written, so that an address that is in
-    /// use leaves nothing behind.
+    /// Binds `listen`. `addr` is the member's own advertised address. This happens before any file
+    /// is written, so that a start that fails because the port is in use leaves no files behind.
     fn bind(
         listen: Option<SocketAddr>,
         advertise: Option<&str>,

@@ -2,8 +2,8 @@
 //! read from a file, standard input or the environment. No option takes a secret as its value,
 //! because every user of a machine can see the command lines of running processes.
 //!
-//! `RAFT_KV_TOKEN` contains a join token, and `RAFT_KV_TOKEN_FILE` names a file with one. The other
-//! secrets have such a pair of variables, too.
+//! `RAFT_KV_TOKEN` contains a join token, and `RAFT_KV_TOKEN_FILE` names a file with one. The
+//! unlock key and the backup key have such a pair of variables too, but passwords do not.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -53,7 +53,8 @@ impl Secret {
         given.map(Path::to_owned).or_else(|| variable(&self.file_variable()).map(PathBuf::from))
     }
 
-    /// Reads the secret from `file`, or from the environment if no file is given.
+    /// Reads the secret from the first source that is set: `file`, the file named by the `_FILE`
+    /// variable, or the variable that contains the secret. Returns `None` if none is set.
     pub fn read(&self, file: Option<&Path>) -> Result<Option<Zeroizing<String>>, Failure> {
         if let Some(file) = self.file(file) {
             return self.read_file(&file).map(Some);
@@ -87,6 +88,7 @@ pub fn read_secret_file(name: &str, file: &Path) -> Result<Zeroizing<String>, Fa
     })
 }
 
+/// Reads an environment variable. An empty variable counts as unset.
 fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }

@@ -22,7 +22,8 @@ const ROLES: u64 = 4;
 /// The number of initial changes that are sent in quick succession, because users have hardly any
 /// permissions before them.
 const QUICK_CHANGES: u32 = 30;
-/// Maximum number of permissions. With more of them, users would soon be allowed everything.
+/// Once more than this many grants are outstanding, the administrator revokes one instead of adding
+/// another. Otherwise, users would soon be allowed everything.
 const PERMISSIONS: usize = 8;
 /// Timeout of a change of permissions.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +33,9 @@ pub(crate) struct RbacClients {
     random: ChaCha8Rng,
     /// Fraction of the requests that are sent as a user; 0 if authentication is never enabled.
     share: f64,
+    /// The number of changes that the administrator has sent.
     steps: u32,
+    /// The role and range of each grant that the administrator has not yet tried to revoke.
     granted: Vec<(String, KeyRange)>,
 }
 
@@ -86,15 +89,15 @@ impl RbacClients {
 
     /// The administrator's next change. It first creates the users and roles that the contacted
     /// member does not have yet.
-    fn change(&mut self, now: &AuthStatus) -> AuthChange {
+    fn change(&mut self, current: &AuthStatus) -> AuthChange {
         let root = || "root".to_owned();
-        match (now.users, now.roles) {
+        match (current.users, current.roles) {
             (0, _) => return AuthChange::UserAdd { name: root(), password: None },
             (users @ 1..=USERS, _) => {
                 return AuthChange::UserAdd { name: format!("u{}", users - 1), password: None };
             }
             (_, roles @ 0..ROLES) => return AuthChange::RoleAdd { role: format!("r{roles}") },
-            _ if !now.enabled && self.random.random_bool(0.2) => {
+            _ if !current.enabled && self.random.random_bool(0.2) => {
                 let token_key = SealedSecret([&SealedSecret::head(1)[..], b"key"].concat().into());
                 return AuthChange::Enable { token_key };
             }
@@ -103,7 +106,7 @@ impl RbacClients {
         match self.random.random_range(0..40) {
             0 => AuthChange::Disable,
             // Authentication cannot be enabled without this.
-            1..=6 if !now.enabled => AuthChange::UserGrant { name: root(), role: root() },
+            1..=6 if !current.enabled => AuthChange::UserGrant { name: root(), role: root() },
             1..=10 => AuthChange::UserGrant { name: self.user(), role: self.role() },
             11..=14 => AuthChange::UserRevoke { name: self.user(), role: self.role() },
             15.. if self.granted.len() > PERMISSIONS => {

@@ -187,7 +187,8 @@ fn move_next_part(data_dir: &Path) -> Result<bool, StorageFailure> {
 
     let target = data_dir.join(part);
     if target.exists() {
-        // If the file is missing, something foreign is in the way, and must not be overwritten.
+        // `SET_ASIDE_FILE` exists only if an old member is being replaced. Without it, `target`
+        // does not belong to a member, and must not be moved or overwritten.
         let name_file = committed.join(SET_ASIDE_FILE);
         let name = fs::read_to_string(&name_file).map_err(|error| {
             failed(&target, "making room for the new member")(error)

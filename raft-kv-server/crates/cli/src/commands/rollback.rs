@@ -1,5 +1,5 @@
-//! `rollback point` and `rollback to`: names revisions, and returns to them. Like the rollback
-//! itself, its preview is computed by the cluster.
+//! `rollback point` manages named revisions, and `rollback to` restores the keys to an earlier
+//! state. The cluster computes both the rollback and its preview.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -342,6 +342,7 @@ async fn preview(
 
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
+            // The rollback leaves this secret unchanged, but the cluster has counted it.
             if secrets.keeps(&difference.key) {
                 match (&difference.old, &difference.new) {
                     (None, _) => pages.counts.created -= 1,

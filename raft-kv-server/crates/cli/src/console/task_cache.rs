@@ -21,11 +21,13 @@ const MAX_AGE: Duration = Duration::from_secs(4);
 /// The number of recently changed objects that are shown.
 const DEPLOYMENTS: usize = 10;
 
-/// The most recently read tasks and state. Reading 10,000 tasks is slow enough that all pages
-/// should share the result.
+/// The most recently read [`Orchestration`], and the time at which it was read. Reading 10,000
+/// tasks is slow enough that all pages should share the result.
 #[derive(Default)]
 pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
+/// The orchestrator's data that the console shows. It is assembled from several reads, so its parts
+/// may come from different revisions.
 #[derive(Default)]
 pub struct Orchestration {
     pub fleet: FleetStatus,
@@ -64,6 +66,8 @@ impl Orchestration {
 }
 
 impl TaskCache {
+    /// Returns the cached data, or reads it again if it is older than `MAX_AGE`. The lock is held
+    /// during the read, so that concurrent requests share its result.
     pub async fn get(&self, client: &Client) -> Result<Arc<Orchestration>, Failure> {
         let mut cached = self.0.lock().await;
         if let Some((_, state)) = cached.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {

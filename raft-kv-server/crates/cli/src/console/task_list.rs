@@ -89,7 +89,8 @@ pub fn worker_link(worker: Option<&Worker>) -> Markup {
     html! { a href=(link("worker", &[("id", &id)])) { (text(if worker.name.is_empty() { &id } else { &worker.name })) } }
 }
 
-/// Renders the alerts for whose subject `is_shown` returns true.
+/// Renders the active alerts. `is_shown` receives each alert's subject, and decides whether the
+/// alert is included.
 pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup {
     let subject = |alert: &Alert| match state
         .workers
@@ -136,6 +137,9 @@ pub fn task_table(
 ) -> Markup {
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
     let failed = take_replaced(&mut tasks);
+
+    // Returns the number of failed tasks in the task's slot, both replaced and deleted, and the
+    // most recent error. Returns `None` if no earlier task in the slot has failed.
     let restarts = |task: &Task| {
         let stored = failed.get(&(task.service.as_str(), task.slot)).map_or(&[][..], Vec::as_slice);
         let deleted = state.failures.get(&(task.service.clone(), task.slot));
@@ -175,7 +179,7 @@ pub fn task_table(
         "worker" => tasks.sort_by_key(|task| state.worker_of(task).map(|worker| &worker.name)),
         "state" => tasks.sort_by_key(|task| state_of(task)),
         "changed" => tasks.sort_by_key(|task| std::cmp::Reverse(task.status.at.max(task.updated))),
-        // By default, the tasks with problems come first.
+        // By default, the tasks with problems come first: their key is `false`, which sorts first.
         _ => tasks.sort_by_key(|task| {
             (state_of(task) == "running" && restarts(task).is_none())
                 || task.desired != TaskState::Running
@@ -214,6 +218,7 @@ pub fn task_table(
     }
 }
 
+/// Renders a table of the first `MAX_ROWS` items, followed by the number of omitted items.
 pub fn first_rows<'a, T, const COLUMNS: usize>(
     header: [&str; COLUMNS],
     all: &'a [T],

@@ -38,8 +38,8 @@ pub fn connection_options(args: &ConnectArgs) -> String {
         ("key", path(&args.client_key)),
     ];
 
-    let query = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    query.fold(String::new(), |text, (name, value)| {
+    let present = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
+    present.fold(String::new(), |text, (name, value)| {
         format!("{text} --{name} {}", shell_word(&value))
     })
 }

@@ -76,6 +76,7 @@ impl<R: Read> CountingReader<R> {
         Ok(())
     }
 
+    /// Reads a little-endian `u32`.
     fn word(&mut self, what: &str) -> Result<u32, FormatError> {
         let mut bytes = [0; 4];
         self.exact(&mut bytes, what)?;
@@ -112,6 +113,8 @@ impl<R: Read> BackupReader<R> {
     /// Reads and verifies the header. `key` must be given if and only if the file is encrypted.
     pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, FormatError> {
         let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
+
+        // The file starts with the magic (8 bytes), the version (4) and the header's length (4).
         let mut start = [0; 16];
         source.exact(&mut start, "its header").map_err(|error| match error {
             FormatError::Damaged { .. } => {
@@ -137,6 +140,7 @@ impl<R: Read> BackupReader<R> {
         if source.word("its header")? != crc32c::crc32c(&raw) {
             return Err(FormatError::damaged(0, "the checksum of its header is wrong"));
         }
+        // The checksum is verified first, so that damage is not reported as a newer version.
         if word(8) != VERSION {
             let why = format!(
                 "it has version {}, written by a newer raft-kv; this binary supports version \

@@ -117,8 +117,8 @@ impl BackupCipher {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Encrypts part `number` in place. Each number may be used only once. `about` is not
-    /// encrypted, but it is authenticated together with the part.
+    /// Encrypts part `number` in place. Each number may be used only once. `about` is the
+    /// associated data (AAD): it is not encrypted, but it is authenticated together with the part.
     pub fn seal(&self, number: u64, about: &[u8], part: &mut Vec<u8>) {
         let sealed = self.key.seal_in_place_append_tag(Self::nonce(number), Aad::from(about), part);
         sealed.expect("a part is far smaller than what one call can encrypt");

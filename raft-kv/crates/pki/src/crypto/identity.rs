@@ -64,7 +64,8 @@ impl Identity {
         let Some(role) = Role::parse(&role) else {
             return reject("its OU is not a known role");
         };
-        // Only clients have a name in addition to their ID.
+        // Every subject contains CN, OU and O. A client's CN is its name, so its ID needs a fourth
+        // field, serialNumber.
         let (node, fields) = match role {
             Role::Client if name.is_empty() => {
                 return reject("its CN, the client's name, is empty");
@@ -110,8 +111,8 @@ fn is_self_issued(cert_der: &[u8]) -> bool {
         .is_ok_and(|(_, cert)| cert.subject().as_raw() == cert.issuer().as_raw())
 }
 
-/// Parses an ID that is written as exactly 16 lowercase hexadecimal digits. `field` is used in the
-/// error.
+/// Parses a nonzero ID that is written as exactly 16 lowercase hexadecimal digits. `field` is used
+/// in the error.
 fn hex_id(text: &str, field: &str) -> Result<u64, Rejection> {
     let is_lowercase_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
     match u64::from_str_radix(text, 16) {
@@ -187,11 +188,13 @@ impl Credentials {
         authorities.map(|certificates| certificates[0].clone()).collect()
     }
 
-    /// Splits the chain of a member before the leaves with its addresses and host names.
-    #[doc(hidden)] // only listeners need them
+    /// Splits [`chain`](Self::chain) into the node's leaf with its issuers, and the additional
+    /// leaves that contain a member's addresses and host names. The second part may be empty.
+    #[doc(hidden)] // for TLS configuration and certificate renewal
     pub fn split_chain(&self) -> (&[Vec<u8>], &[Vec<u8>]) {
-        let hosts = self.chain.iter().skip(1).position(|cert| Identity::from_cert(cert).is_ok());
-        self.chain.split_at(hosts.map_or(self.chain.len(), |at| at + 1))
+        let first_host_leaf =
+            self.chain.iter().skip(1).position(|cert| Identity::from_cert(cert).is_ok());
+        self.chain.split_at(first_host_leaf.map_or(self.chain.len(), |at| at + 1))
     }
 
     /// Checks that the leaf is valid at `now`. `renew` is the advice on getting a new certificate

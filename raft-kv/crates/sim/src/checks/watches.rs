@@ -78,10 +78,11 @@ impl WatchCheck {
                 none => *none = Some(part.clone()),
             },
             WatchBatch::Changes(handed) => {
-                let rest = handed.first().map(|first| first.revision);
+                let first_revision = handed.first().map(|first| first.revision);
                 let mut handed = handed.clone();
+                // The first change may be the last part of a revision that arrived in parts.
                 if let Some(mut parts) = self.parts.take() {
-                    if rest == Some(parts.revision) {
+                    if first_revision == Some(parts.revision) {
                         parts.events.extend(handed.remove(0).events);
                     }
                     handed.insert(0, parts);
@@ -113,6 +114,8 @@ impl WatchCheck {
         Ok(())
     }
 
+    /// Checks that a complete revision is the next one that this watcher must receive, and that it
+    /// contains exactly the expected events. Then advances `done` to that revision.
     fn change(
         &mut self,
         changes: &ChangeHistory,

@@ -29,25 +29,25 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, error::Error>>;
 
 /// A request from a program to the simulation.
 pub(super) enum ProgramRequest {
-    /// A request to its member.
+    /// Sends a request to the program's member.
     Ask(ProcessId, NodeRequest, ReplySender<(Header, NodeResponse)>),
-    /// A read at its member.
+    /// Reads a range of keys from the program's member.
     Range(ProcessId, RangeRequest, ReplySender<(Header, RangeResponse)>),
-    /// A new watch at its member.
+    /// Starts a watch on the program's member.
     Watch(ProcessId, WatchRequest, mpsc::UnboundedSender<WatchBatch>, ReplySender<WatchKey>),
-    /// The end of a watch.
+    /// Cancels a watch.
     Unwatch(WatchKey),
-    /// A wake-up at a certain time.
+    /// Wakes a task at the given simulated time.
     Wake(Duration, Waker),
-    /// A further task.
+    /// Spawns another task in the process.
     Spawn(ProcessId, TaskFuture),
-    /// Acceptance of connections.
+    /// Starts accepting connections.
     Listen(ProcessId, mpsc::UnboundedSender<Connection>),
-    /// A connection to another machine.
+    /// Opens a connection to another machine.
     Dial(ProcessId, MachineId, oneshot::Sender<Result<Connection, Disconnected>>),
-    /// Delivery of a message.
+    /// Sends a message on a connection.
     Send(LinkId, LinkEnd, ProgramMessage),
-    /// The end of a connection.
+    /// Closes a connection.
     Close(LinkId, LinkEnd),
 }
 
@@ -57,6 +57,7 @@ pub(super) struct Mailbox(Arc<Mutex<MailboxState>>);
 
 struct MailboxState {
     now: Duration,
+    /// The wall clock of each machine, indexed by `MachineId`.
     walls: Vec<SystemTime>,
     requests: VecDeque<ProgramRequest>,
     random: ChaCha8Rng,
@@ -100,6 +101,7 @@ impl Mailbox {
         self.0.lock().walls.get(machine).copied().unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
+    /// Calls `draw` with the random number generator that all programs share.
     pub(super) fn chance<R>(&self, draw: impl FnOnce(&mut ChaCha8Rng) -> R) -> R {
         draw(&mut self.0.lock().random)
     }

@@ -1,7 +1,7 @@
-//! Transfers the changes in a [`Journal`] in messages of bounded size, or all records if the
-//! journal no longer has all changes.
+//! Transfers the changes in a [`Journal`] in messages of bounded size. If the journal no longer
+//! contains all the requested changes, a full copy of the records is transferred instead.
 //!
-//! The journal always fits into one message, but all records may need several pages. Those pages
+//! The journal always fits into one message, but a full copy may need several pages. Those pages
 //! are read from different states, and possibly from different members, so at the end, the changes
 //! since the first page are applied on top of them.
 
@@ -61,7 +61,7 @@ impl Page {
 pub struct PageReader {
     /// The next page to request.
     pub request: PageRequest,
-    /// How many times the reader has started to read all records.
+    /// How many times the reader has started a full copy that needs more than one page.
     pub attempts: u32,
     /// The records received so far, while all records are being read.
     all: Option<RecordChanges>,
@@ -79,6 +79,8 @@ impl PageReader {
         &mut self,
         Page { position, mut changes, next }: Page,
     ) -> Option<Vec<RecordChanges>> {
+        // The first value is the start key that this page was requested with. From here on,
+        // `self.request.from` is the start key of the next page, if there is one.
         match (std::mem::replace(&mut self.request.from, next), self.all.take()) {
             // A further page of all records.
             (Some(_), Some(mut all)) => {

@@ -91,6 +91,7 @@ pub fn start(
     request: &DeleteRequest,
 ) -> Result<CommandResponse, ApplyError> {
     if batch.command.is_limited {
+        // This search changes nothing. It only fails if the delete would exceed the budget.
         let mut budget = RequestBudget::for_steps(true);
         kv::search_deletes(batch.view(), request, &mut budget, &mut |_, _| {})?;
     }

@@ -57,6 +57,7 @@ fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
             }
         }
 
+        // The operation conflicts with no earlier one, so record it for the checks of later ones.
         match op {
             TxnOp::Put(request) => drop(all.puts.insert(request.key.clone())),
             TxnOp::Delete(request) => all.add_delete(&request.range),
@@ -77,6 +78,7 @@ impl KeyChanges {
     }
 
     fn check_delete(&self, from: &Bytes, to: Option<&Bytes>) -> Result<(), Rejection> {
+        // An empty range deletes nothing, and `BTreeSet::range` panics if the bounds are reversed.
         if to.is_some_and(|to| to <= from) {
             return Ok(());
         }
@@ -104,12 +106,14 @@ impl KeyChanges {
             return;
         }
 
+        // If the preceding range overlaps or touches the new one, begin at that range's start.
         if let Some((start, end)) = self.deletes.range::<Bytes, _>(..=&from).next_back()
             && end.as_ref().is_none_or(|end| *end >= from)
         {
             from = start.clone();
         }
 
+        // Absorb every range that starts within the new range or at its end.
         while let Some((start, end)) = self.deletes.range::<Bytes, _>(&from..).next() {
             if to.as_ref().is_some_and(|to| start > to) {
                 break;

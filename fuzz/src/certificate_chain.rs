@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv_pki::tls::{check_chain, direct_root_of};
+use raft_kv_pki::tls::{ChainUsage, check_chain, direct_root_of};
 use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, RootKey, Sha256Digest, Subject};
 use raft_kv_sim::stream;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId, Role, RootDigest};
@@ -103,7 +103,8 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
     let credentials =
         Credentials { revoked_keys: revoked_keys.clone(), roots, ..Credentials::default() };
     let server = u.arbitrary()?;
-    let accepted = check_chain(&credentials, &chain, server);
+    let usage = if server { ChainUsage::ClientAndServer } else { ChainUsage::Client };
+    let accepted = check_chain(&credentials, &chain, usage);
 
     let by_cross = old && revoked_keys.is_empty() && positions.contains(&CROSS);
     let first = positions.first().copied().unwrap_or(usize::MAX);

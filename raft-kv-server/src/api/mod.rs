@@ -365,11 +365,11 @@ impl EtcdApi {
         role == RaftRole::Learner && !self.client.is_replica()
     }
 
-    /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any
-    /// other new member serves all requests, because clients may already know its address and do
-    /// not retry this error.
-    pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
-        if !serializable && self.is_learner() && self.client.awaits_promotion() {
+    /// Fails if this member was added with `--learner` and has not been promoted yet. As in etcd,
+    /// such a member serves only serializable reads. Any other new member serves all requests,
+    /// because clients may already know its address and do not retry this error.
+    pub fn reject_on_learner(&self) -> Result<(), Status> {
+        if self.is_learner() && self.client.awaits_promotion() {
             return Err(Status::failed_precondition(status::text::LEARNER));
         }
         Ok(())

@@ -35,7 +35,7 @@ use crate::api::connection::{BodyTurn, Connection};
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::list_items::ItemCounter;
 use crate::api::status::text;
-use crate::api::unread_response;
+use crate::api::unread_response::{self, BodyPoll};
 use crate::telemetry::metrics::Rpc;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -129,7 +129,8 @@ impl RequestMemory {
         budget: &Arc<RequestMemoryBudget>,
         caller: Identity,
     ) -> Result<Self, Status> {
-        Self::take_as(budget, caller.node, true)
+        let is_privileged = true;
+        Self::take_as(budget, caller.node, is_privileged)
     }
 
     fn take_as(
@@ -455,12 +456,12 @@ impl http_body::Body for ResponseBody {
                 Some(Ok(Frame::trailers(trailers)))
             }
             ResponseContent::Other(body) => {
-                unread_response::note_poll(false);
+                unread_response::note_poll(BodyPoll::Pending);
                 ready!(Pin::new(body).poll_frame(context))
             }
         };
 
-        unread_response::note_poll(true);
+        unread_response::note_poll(BodyPoll::Ready);
         if let (Some(Ok(frame)), Some(rpc)) = (&frame, &mut this.rpc) {
             rpc.sent(frame);
         }

@@ -18,8 +18,18 @@ tokio::task_local! {
     static HAD_DATA: Cell<Option<bool>>;
 }
 
+/// The result of a poll of a response's body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BodyPoll {
+    /// The body had data to send.
+    Ready,
+    /// The body is waiting for its next message.
+    Pending,
+}
+
 /// Notes the result of a poll of a response's body.
-pub fn note_poll(had_data: bool) {
+pub fn note_poll(poll: BodyPoll) {
+    let had_data = poll == BodyPoll::Ready;
     // HTTP/1.1 has no such future. There, TCP notices a client that does not read.
     let _ = HAD_DATA.try_with(|noted| noted.set(Some(had_data)));
 }

@@ -63,7 +63,9 @@ impl KvService {
         bytes: fn(&K) -> usize,
     ) -> Result<RangeAnswer<K>, Status> {
         let request = convert::range_request(request)?;
-        self.etcd.check_learner(request.serializable)?;
+        if !request.serializable {
+            self.etcd.reject_on_learner()?;
+        }
         let client = self.etcd.client_of_sender(sender)?;
 
         // The size is known only after the read. A large response must fit into the budget.
@@ -96,7 +98,7 @@ impl KvService {
         sender: Sender<'_>,
         request: PutRequest,
     ) -> Result<(PutResponse, BudgetPermit), Status> {
-        self.etcd.check_learner(false)?;
+        self.etcd.reject_on_learner()?;
         self.etcd.check_size(&request)?;
         let request = convert::put_request(request)?;
         let mut client = self.etcd.client_of_sender(sender)?;
@@ -115,7 +117,7 @@ impl KvService {
         sender: Sender<'_>,
         request: DeleteRangeRequest,
     ) -> Result<(DeleteRangeResponse, BudgetPermit), Status> {
-        self.etcd.check_learner(false)?;
+        self.etcd.reject_on_learner()?;
         self.etcd.check_size(&request)?;
         let request = convert::delete_request(request)?;
         let client = self.etcd.client_of_sender(sender)?.keeping_reservation();
@@ -131,7 +133,7 @@ impl KvService {
         sender: Sender<'_>,
         request: TxnRequest,
     ) -> Result<(TxnResponse, BudgetPermit), Status> {
-        self.etcd.check_learner(false)?;
+        self.etcd.reject_on_learner()?;
         self.etcd.check_size(&request)?;
         let request = convert::txn_within(request, self.etcd.options().max_txn_ops)?;
         let client = self.etcd.client_of_sender(sender)?;
@@ -195,7 +197,9 @@ impl Kv for KvService {
     ) -> RpcResult<Self::RangeStreamStream> {
         let (identity, request) = split(request);
         let mut request = convert::range_request(request)?;
-        self.etcd.check_learner(request.serializable)?;
+        if !request.serializable {
+            self.etcd.reject_on_learner()?;
+        }
         let client = self.etcd.client_of(&identity)?;
 
         let budget = self.etcd.budget_for(&client);
@@ -251,7 +255,7 @@ impl Kv for KvService {
 
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let client = self.etcd.client_of(&request)?;
-        self.etcd.check_learner(false)?;
+        self.etcd.reject_on_learner()?;
         let CompactionRequest { revision, physical } = request.into_inner();
         let header = client.compact(revision, physical).await.map_err(status)?;
         Ok(Response::new(CompactionResponse { header: convert::header(header) }))

@@ -35,7 +35,7 @@ impl Lease for EtcdApi {
         request: Request<LeaseGrantRequest>,
     ) -> RpcResult<LeaseGrantResponse> {
         let client = self.client_of(&request)?;
-        self.check_learner(false)?;
+        self.reject_on_learner()?;
 
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(0).unsigned_abs());
@@ -50,7 +50,7 @@ impl Lease for EtcdApi {
         request: Request<LeaseRevokeRequest>,
     ) -> RpcResult<LeaseRevokeResponse> {
         let client = self.client_of(&request)?;
-        self.check_learner(false)?;
+        self.reject_on_learner()?;
         let header = client.revoke_lease(request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(LeaseRevokeResponse { header: convert::header(header) }))
     }
@@ -62,7 +62,7 @@ impl Lease for EtcdApi {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
-        self.check_learner(false)?;
+        self.reject_on_learner()?;
         // A brief election must not make the client give up its leases; see `RENEW_ELSEWHERE`.
         let checked = self.check_leader(Sender::of(&request));
         checked.map_err(|no_leader| {
@@ -102,7 +102,7 @@ impl Lease for EtcdApi {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> RpcResult<LeaseTimeToLiveResponse> {
         let client = self.client_of(&request)?;
-        self.check_learner(false)?;
+        self.reject_on_learner()?;
         let request = request.into_inner();
 
         let read = async {
@@ -124,7 +124,7 @@ impl Lease for EtcdApi {
         request: Request<LeaseLeasesRequest>,
     ) -> RpcResult<LeaseLeasesResponse> {
         let client = self.client_of(&request)?;
-        self.check_learner(false)?;
+        self.reject_on_learner()?;
         let read = || async {
             let (header, leases) = client.leases().await?;
             let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id }).collect();

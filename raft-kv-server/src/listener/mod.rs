@@ -211,7 +211,8 @@ impl ListenerBuilder {
         let no_socket = "the member has no socket for clients; set `Config::client_addr`, and open \
                          only one listener";
         if let Some(socket) = socket {
-            sockets.insert(0, Socket::tcp(socket, true)?);
+            let is_tls = true;
+            sockets.insert(0, Socket::tcp(socket, is_tls)?);
         }
         let addr = sockets.first().ok_or_else(|| io::Error::other(no_socket))?.addr;
 
@@ -224,6 +225,8 @@ impl ListenerBuilder {
         let max_connections =
             open_files::max_client_connections(open_files::raise_limit()).min(max_by_memory);
         let connections = ConnectionSlots::new(max_connections);
+        // Clients that enroll have no certificate yet, so they get at most an eighth of the slots.
+        let max_enrollments = pool.sizes.handshakes.min(max_connections / 8).max(1);
 
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
         let worker = WorkerApi::new(etcd.clone(), workers);
@@ -261,9 +264,7 @@ impl ListenerBuilder {
             worker_requests: RequestMemoryBudget::new(pool.worker_requests.clone()),
             known: KnownSources::default(),
             handshakes: HandshakeQueue::new(pool.sizes.handshakes),
-            enrollments: ConnectionStage::new(
-                pool.sizes.handshakes.min(max_connections / 8).max(1),
-            ),
+            enrollments: ConnectionStage::new(max_enrollments),
             pool,
             exhausted: Notify::new(),
             notified: Mutex::new(None),

@@ -120,7 +120,8 @@ impl MonitoringListener {
         match local_socket::listen(node.data_dir(), MONITORING_SOCKET) {
             Ok(socket) => {
                 let next = move |context: &mut Context<'_>| socket.poll_accept(context);
-                tasks.serve("monitoring-socket", accept(self.pages.clone(), next, false));
+                let with_tls = false;
+                tasks.serve("monitoring-socket", accept(self.pages.clone(), next, with_tls));
             }
             Err(error) => {
                 tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv \

@@ -78,7 +78,8 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
 /// The page of a member that does not serve requests yet.
 pub(super) fn render_starting() -> String {
     let mut registry = Registry::default();
-    process(&mut registry, false);
+    let has_leader = false;
+    process(&mut registry, has_leader);
     encode(&registry)
 }
 

@@ -581,7 +581,7 @@ fn new_cluster(
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
         let authority = initial_authority(config, cluster, &keyring)?;
         let fresh = Some((authority, id));
-        let keys = keyring.handed();
+        let keys = keyring.sealing_keys();
         return Ok(NewCluster { keys, keyring, fresh });
     };
 

@@ -79,7 +79,7 @@ impl StateCopies {
         let state = of.runtime.state().clone();
         let cluster = of.cluster;
         let member = of.me;
-        let before = of.keyring.handed();
+        let before = of.keyring.sealing_keys();
 
         // The task owns the directory and the share, so that a cancelled caller frees neither
         // while files are being written.
@@ -89,7 +89,7 @@ impl StateCopies {
             .map_err(|failed| Error::Stopped(failed.to_string()))?;
 
         if keys {
-            copy.add_keys(&all_keys(before, of.keyring.handed()));
+            copy.add_keys(&all_keys(before, of.keyring.sealing_keys()));
         }
         Ok(copy)
     }

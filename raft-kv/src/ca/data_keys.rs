@@ -61,6 +61,15 @@ fn encryption_context(location: &SecretLocation) -> String {
     }
 }
 
+/// Whether the status of autolock contains the unlock key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UnlockKeyInStatus {
+    /// The status contains the key, if autolock is on.
+    Included,
+    /// The status does not contain the key.
+    Omitted,
+}
+
 impl Ca {
     /// Runs one round of the background task: brings this member's keys up to date with the state
     /// and, on the leader, advances a rotation of the data key.
@@ -97,7 +106,7 @@ impl Ca {
         };
 
         let oldest = sealing.old.unwrap_or(sealing.active);
-        if self.member.keyring.handed().keys.iter().any(|key| key.id < oldest) {
+        if self.member.keyring.sealing_keys().keys.iter().any(|key| key.id < oldest) {
             self.on_disk(|keystore| keystore.forget_before(oldest))?;
         }
 
@@ -251,8 +260,8 @@ impl Ca {
         }
 
         // After a recovery without the log, the keyring may be ahead of the state.
-        let id =
-            self.member.keyring.handed().keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
+        let held_keys = self.member.keyring.sealing_keys().keys;
+        let id = held_keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
 
         self.propose_trust(TrustChange::KeyNext { id, now: now_seconds() }).await?;
         self.on_disk(|keystore| keystore.add(&[DataKey::generate(id)]))
@@ -288,7 +297,7 @@ impl Ca {
     }
 
     /// Returns the keys that a new member needs.
-    pub(crate) fn handed_keys(&self) -> Result<SealingKeys, Error> {
+    pub(crate) fn keys_for_new_member(&self) -> Result<SealingKeys, Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let unlock = self.unlock_key(&sealing)?;
 
@@ -296,21 +305,24 @@ impl Ca {
             let bytes = unlock.as_bytes().try_into().expect("an unlock key has 32 bytes");
             (sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(bytes) })
         };
-        Ok(SealingKeys { unlock: unlock.map(key), ..self.member.keyring.handed() })
+        Ok(SealingKeys { unlock: unlock.map(key), ..self.member.keyring.sealing_keys() })
     }
 
     /// Enables or disables autolock. Does nothing if autolock is already in the requested state.
     pub(crate) async fn autolock(&self, on: bool, timeout: Duration) -> Result<CaResponse, Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
-        if on == sealing.unlock.is_some() {
-            return self.lock_status(on);
-        }
+        let is_on = sealing.unlock.is_some();
 
-        if on {
-            return self.lock_with(UnlockKey::generate(), &sealing, timeout).await;
+        match (on, is_on) {
+            (true, true) => self.lock_status(UnlockKeyInStatus::Included),
+            (true, false) => self.lock_with(UnlockKey::generate(), &sealing, timeout).await,
+            (false, true) => {
+                self.propose_trust(TrustChange::Unlock { key: None, version: sealing.version })
+                    .await?;
+                self.lock_status(UnlockKeyInStatus::Omitted)
+            }
+            (false, false) => self.lock_status(UnlockKeyInStatus::Omitted),
         }
-        self.propose_trust(TrustChange::Unlock { key: None, version: sealing.version }).await?;
-        self.lock_status(false)
     }
 
     /// Replaces the cluster's unlock key.
@@ -358,11 +370,11 @@ impl Ca {
         if let Ok(ended) = tokio::time::timeout(timeout.mul_f64(0.8), settled).await {
             ended?;
         }
-        self.lock_status(true)
+        self.lock_status(UnlockKeyInStatus::Included)
     }
 
     /// Returns the status of autolock, including the unlock key if requested.
-    pub(crate) fn lock_status(&self, with_key: bool) -> Result<CaResponse, Error> {
+    pub(crate) fn lock_status(&self, unlock_key: UnlockKeyInStatus) -> Result<CaResponse, Error> {
         let (sealing, step) = self.member.read(|view| {
             Ok((
                 raft_kv_store::read::sealing(view)?,
@@ -370,7 +382,10 @@ impl Ca {
             ))
         })?;
 
-        let key = if with_key { self.unlock_key(&sealing)? } else { None };
+        let key = match unlock_key {
+            UnlockKeyInStatus::Included => self.unlock_key(&sealing)?,
+            UnlockKeyInStatus::Omitted => None,
+        };
         let pending = if let DataKeyAction::Wait { pending } = step { pending } else { Vec::new() };
         let status = AutolockStatus {
             locked: sealing.unlock.is_some(),

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{
     self as pki, Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial,
     key_digest_of,
@@ -282,7 +282,7 @@ impl LeafSigner<'_> {
             Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         let chain: Vec<Vec<u8>> =
             [&leaf].into_iter().chain(&authority.via).map(|cert| cert.to_vec()).collect();
-        check_chain(&trusted_root, &chain, subject.role.is_member()).map_err(|rejection| {
+        check_chain(&trusted_root, &chain, ChainUsage::of(subject.role)).map_err(|rejection| {
             let why = format!("the newly issued certificate is not accepted: {rejection}");
             Rejection::CertificateRejected { why }
         })?;

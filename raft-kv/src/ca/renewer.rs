@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::{Endpoint, SeenCertificate};
 use raft_kv_pki::renewal::due;
-use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, Subject};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
@@ -570,7 +570,7 @@ fn is_valid_now(credentials: &Credentials) -> bool {
 pub(crate) fn replaced_roots(known: &TrustState, own: &Credentials) -> Vec<Vec<u8>> {
     let was_not_stolen = |authority: &&CertificateAuthority| {
         let only = Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
-        check_chain(&only, &own.chain, false).is_ok()
+        check_chain(&only, &own.chain, ChainUsage::Client).is_ok()
     };
 
     let accepted = known.roots.iter().chain(&known.replaced).filter(was_not_stolen);

@@ -11,7 +11,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{self as pki, CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
 use raft_kv_store::RotationAction;
 use raft_kv_types::error::{Error, Rejection};
@@ -238,7 +238,7 @@ impl Ca {
         // The signer has checked it under the new root.
         let roots = vec![trusted.active_root().root.to_vec()];
         let old_node = Credentials { roots, ..Credentials::default() };
-        if let Err(rejection) = check_chain(&old_node, &chain, true) {
+        if let Err(rejection) = check_chain(&old_node, &chain, ChainUsage::ClientAndServer) {
             let why =
                 format!("the cross certificate is not valid under the active root: {rejection}");
             return Err(Rejection::CertificateRejected { why }.into());

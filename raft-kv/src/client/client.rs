@@ -509,7 +509,8 @@ impl Client {
     /// Returns [`Rejection::EmptyRange`] or [`Rejection::NegativeRevision`]. The [common
     /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
-        self.open_watch(request, false).await
+        let with_authors = false;
+        self.open_watch(request, with_authors).await
     }
 
     pub(super) async fn open_watch(

@@ -63,12 +63,13 @@ impl RangeStream {
 
         if self.cursor.rest.count_only {
             let count = self.count(self.cursor.rest.clone()).await?;
-            return Ok(Some(self.cursor.part(Vec::new(), false, Some(count))));
+            let response = RangeResponse { kvs: Vec::new(), more: false, count };
+            return Ok(Some(self.cursor.finish(response)));
         }
 
         let (kvs, more) = self.read(self.cursor.next_keys()).await?;
         if more && !self.cursor.is_cut_off(&kvs, more) {
-            return Ok(Some(self.cursor.part(kvs, true, None)));
+            return Ok(Some(self.cursor.advance(kvs)));
         }
 
         // The last chunk reports the number of keys in the whole range, including those beyond the
@@ -81,7 +82,7 @@ impl RangeStream {
             }
             _ => 0,
         };
-        Ok(Some(self.cursor.part(kvs, more, Some(sent + beyond_limit))))
+        Ok(Some(self.cursor.finish(RangeResponse { kvs, more, count: sent + beyond_limit })))
     }
 
     /// Reads all chunks, and combines them into one response.

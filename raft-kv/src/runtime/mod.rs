@@ -57,7 +57,7 @@ use raft_kv_types::{
     CatchUpProblem, Index, Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory,
 };
 pub use raft_thread::PeerTransport;
-pub use snapshots::IncomingSnapshot;
+pub use snapshots::{IncomingSnapshot, PartialFiles};
 use stages::{StageRecorder, TracedRequest};
 use threads::{AbortOnPanic, RaftThreadMessage, RaftThreadSender, spawn};
 use tokio::sync::mpsc::unbounded_channel;
@@ -545,7 +545,7 @@ impl NodeRuntime {
     /// returned.
     pub fn snapshot_arrived(&self, from: NodeId, message: PeerMessage, dir: PathBuf) {
         let Some(meta) = message.snapshot_meta() else {
-            self.incoming.broken(false);
+            self.incoming.abort(PartialFiles::Remove);
             return;
         };
         self.incoming.complete(meta, dir);

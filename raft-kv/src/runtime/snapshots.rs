@@ -153,6 +153,15 @@ pub struct IncomingSnapshot {
 /// and verified.
 const PARTIAL: &str = "partial";
 
+/// What happens to the files that an interrupted transfer has already received.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PartialFiles {
+    /// The files are kept, so that the next attempt transfers less.
+    Keep,
+    /// The files are removed, because they cannot be reused.
+    Remove,
+}
+
 impl IncomingSnapshot {
     pub(super) fn new(member: &Path) -> Result<Self, StorageFailure> {
         let dir = member.join("incoming");
@@ -177,10 +186,10 @@ impl IncomingSnapshot {
         self.receiving.lock().busy
     }
 
-    /// Records that the transfer was interrupted. If `keep` is set, its files are kept for a retry,
-    /// until [`forget`](Self::forget) is called with the number that this returns.
-    pub fn broken(&self, keep: bool) -> u64 {
-        if !keep {
+    /// Records that the transfer was interrupted. Files that are kept for a retry remain until
+    /// [`forget`](Self::forget) is called with the number that this returns.
+    pub fn abort(&self, files: PartialFiles) -> u64 {
+        if files == PartialFiles::Remove {
             remove_in_background(self.dir.join(PARTIAL));
         }
         let mut receiving = self.receiving.lock();
@@ -356,7 +365,7 @@ mod tests {
 
         let partial_dir = incoming.start().unwrap();
         std::fs::create_dir(&partial_dir).unwrap();
-        let first = incoming.broken(true);
+        let first = incoming.abort(PartialFiles::Keep);
 
         assert_eq!(
             incoming.start().as_ref(),
@@ -366,7 +375,7 @@ mod tests {
         incoming.forget(first);
         assert!(partial_dir.exists(), "it is being received");
 
-        let second = incoming.broken(true);
+        let second = incoming.abort(PartialFiles::Keep);
         incoming.forget(first);
         assert!(partial_dir.exists(), "there was another transfer since");
         incoming.forget(second);
@@ -375,7 +384,7 @@ mod tests {
         std::fs::create_dir(incoming.start().unwrap()).unwrap();
         incoming.forget_broken();
         assert!(partial_dir.exists(), "it is being received");
-        incoming.broken(true);
+        incoming.abort(PartialFiles::Keep);
         incoming.forget_broken();
         assert!(!partial_dir.exists());
     }
@@ -395,7 +404,7 @@ mod tests {
         // The transfer breaks.
         let partial_dir = begin();
         busy();
-        incoming.broken(false);
+        incoming.abort(PartialFiles::Remove);
         assert!(!partial_dir.exists());
 
         // Complete, and ignored by raft.

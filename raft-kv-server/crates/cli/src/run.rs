@@ -27,7 +27,7 @@ pub fn main() -> ExitCode {
     if !parsed.as_ref().is_ok_and(|cli| takes_keys(&cli.command))
         && let Err(failure) = reject_in(words)
     {
-        return ExitCode::from(report_failure(&failure, wants_json()));
+        return ExitCode::from(report_failure(&failure, requested_format()));
     }
 
     let cli = match parsed {
@@ -35,12 +35,12 @@ pub fn main() -> ExitCode {
         Err(error) => return report_usage_error(&error),
     };
 
-    let json = cli.json;
+    let format = output_format(cli.json);
     let runs_member = runs_member(&cli.command);
     let code = match start(cli) {
         Ok(()) => 0,
-        Err(failure) if runs_member => report_member_failure(&failure, json),
-        Err(failure) => report_failure(&failure, json),
+        Err(failure) if runs_member => report_member_failure(&failure, format),
+        Err(failure) => report_failure(&failure, format),
     };
 
     if runs_member {
@@ -68,9 +68,14 @@ fn takes_keys(command: &Command) -> bool {
     )
 }
 
-/// Returns whether the caller asked for JSON. This works even if the command line is invalid.
-fn wants_json() -> bool {
-    std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json")
+/// Returns the format of errors and logs that the value of `--json` selects.
+fn output_format(json: bool) -> Format {
+    if json { Format::Json } else { Format::Text }
+}
+
+/// Returns the format that the caller asked for. This works even if the command line is invalid.
+fn requested_format() -> Format {
+    output_format(std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json"))
 }
 
 /// Help and version go to standard output. Everything else is an error, printed as JSON if the
@@ -81,11 +86,11 @@ pub fn report_usage_error(error: &clap::Error) -> ExitCode {
             let _ = error.print();
             ExitCode::SUCCESS
         }
-        _ if wants_json() => {
+        _ if requested_format() == Format::Json => {
             let text = error.to_string();
             let text =
                 text.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ");
-            ExitCode::from(report_failure(&Failure::usage(text), true))
+            ExitCode::from(report_failure(&Failure::usage(text), Format::Json))
         }
         _ => {
             let _ = error.print();
@@ -95,24 +100,26 @@ pub fn report_usage_error(error: &clap::Error) -> ExitCode {
 }
 
 /// Prints the error on standard error, and returns the exit code.
-pub fn report_failure(failure: &Failure, json: bool) -> u8 {
+pub fn report_failure(failure: &Failure, format: Format) -> u8 {
     // Standard error may be closed; the exit code is still correct.
-    let _ = std::io::stderr().write_all(failure_text(failure, json).as_bytes());
+    let _ = std::io::stderr().write_all(failure_text(failure, format).as_bytes());
     failure.kind.exit_code()
 }
 
 /// Like [`report_failure`], but does not block if nobody reads the log, so that the member can exit
 /// and be restarted.
-pub fn report_member_failure(failure: &Failure, json: bool) -> u8 {
-    logging::eprint(failure_text(failure, json));
+pub fn report_member_failure(failure: &Failure, format: Format) -> u8 {
+    logging::eprint(failure_text(failure, format));
     logging::flush();
     failure.kind.exit_code()
 }
 
-fn failure_text(failure: &Failure, json: bool) -> String {
-    let text = failure.render(json);
-    let (text, priority) =
-        if json { (text, "") } else { (escape_hidden(&text), journal_priority(Level::ERROR)) };
+fn failure_text(failure: &Failure, format: Format) -> String {
+    let text = failure.render(format == Format::Json);
+    let (text, priority) = match format {
+        Format::Json => (text, ""),
+        Format::Text => (escape_hidden(&text), journal_priority(Level::ERROR)),
+    };
     text.lines().map(|line| format!("{priority}{line}\n")).collect()
 }
 
@@ -124,8 +131,8 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
         log_filter = args.settings.log.clone();
     }
 
-    let _log =
-        log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
+    let log_level = if runs_member { "info" } else { "warn" };
+    let _log = log_to_stderr(log_filter.as_deref(), log_level, output_format(cli.json));
 
     // A client sends only a few requests, so one thread is enough for it.
     let mut builder = if runs_member {
@@ -159,8 +166,8 @@ fn default_filter(level: &str) -> String {
     format!("error,raft={level},audit={level}")
 }
 
-pub fn log_to_stderr(filter: Option<&str>, level: &str, json: bool) -> FlushGuard {
-    let format = if json { Format::Json } else { Format::Text };
+/// Sends the log to standard error. `level` applies only if there is no `filter`.
+pub fn log_to_stderr(filter: Option<&str>, level: &str, format: Format) -> FlushGuard {
     logging::init_with(format, filter.unwrap_or(&default_filter(level)))
 }
 

@@ -155,7 +155,7 @@ impl<S: StateStore> Applier<S> {
 
     /// Returns the report that the loop needs at startup.
     pub fn start(&self) -> Result<ApplyReport, StorageFailure> {
-        self.whole_state(false)
+        self.whole_state()
     }
 
     /// The store, for reading.
@@ -169,7 +169,7 @@ impl<S: StateStore> Applier<S> {
     }
 
     /// Returns a report that describes the whole state, rather than what has changed in it.
-    fn whole_state(&self, installed: bool) -> Result<ApplyReport, StorageFailure> {
+    fn whole_state(&self) -> Result<ApplyReport, StorageFailure> {
         let Some(machine) = &self.machine else {
             return Ok(ApplyReport::default());
         };
@@ -183,7 +183,6 @@ impl<S: StateStore> Applier<S> {
             revision: machine.revision(),
             cluster_version: machine.cluster_version(),
             job: machine.job(),
-            installed,
             all_leases: Some(leases?),
             members: Some(members?),
             kinds: self.store.view(raft_kv_store::read::kinds)?,
@@ -348,7 +347,7 @@ impl<S: StateStore> Applier<S> {
             ));
         }
 
-        self.whole_state(true)
+        Ok(ApplyReport { installed: true, ..self.whole_state()? })
     }
 
     /// The oldest readable revision; `None` if there is no state yet.

@@ -46,7 +46,7 @@ impl<L: LogView> Engine<L> {
         // The log gives up the entries for which there is no longer room, without waiting for a flush.
         self.flushes.low_disk_bytes = self.disk.low_log_bytes();
         if self.disk.is_low() || self.disk.space < before {
-            self.truncate_log(now, false, out)?;
+            self.truncate_log(now, None, out)?;
         }
         Ok(())
     }

@@ -45,17 +45,17 @@ impl<L: LogView> Engine<L> {
         meta: &SnapshotMeta,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let is_rewritten = self.flushes.finish(now) == Some(Flush::Rewrite);
+        let finished = self.flushes.finish(now);
         self.flushes.flushed = meta.clone();
-        self.truncate_log(now, is_rewritten, out)
+        self.truncate_log(now, finished, out)
     }
 
-    /// Removes the entries that no member needs any more. `is_rewritten` tells whether the last
-    /// flush was a [`Flush::Rewrite`].
+    /// Removes the entries that no member needs any more. `finished` is the flush that has just
+    /// finished, if that is the reason for the call.
     pub(crate) fn truncate_log(
         &mut self,
         now: Duration,
-        is_rewritten: bool,
+        finished: Option<Flush>,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let meta = self.flushes.flushed.clone();
@@ -65,6 +65,7 @@ impl<L: LogView> Engine<L> {
 
         // The state's files must be erased before the log, because after a restart only the log
         // shows whether erasing is still needed.
+        let is_rewritten = finished == Some(Flush::Rewrite);
         if (truncate_to < first && !erases) || (erases && !is_rewritten) {
             return Ok(());
         }

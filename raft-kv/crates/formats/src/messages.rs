@@ -50,7 +50,7 @@ mod tests {
             chain: chain.clone(),
             roots: roots.clone(),
             members: members.clone(),
-            keys: raft_kv_pki::Keyring::generate().handed(),
+            keys: raft_kv_pki::Keyring::generate().sealing_keys(),
         };
 
         let replies = [

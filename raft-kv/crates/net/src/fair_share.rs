@@ -59,7 +59,8 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     /// Takes `amount` from the budget. Returns `None` if the caller would then hold more than was
     /// free before this call.
     pub fn try_take(self: &Arc<Self>, caller: K, amount: usize) -> Option<BudgetShare<K>> {
-        self.try_take_as(caller, amount, false)
+        let privileged = false;
+        self.try_take_as(caller, amount, privileged)
     }
 
     /// Like [`try_take`](Self::try_take), but a `privileged` caller can also use the reserved part.
@@ -103,7 +104,12 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
 
     /// The part of the guaranteed amount that a caller may use.
     fn limit(&self, privileged: bool) -> usize {
-        if privileged { self.total } else { self.total - self.reserved }
+        if privileged { self.total } else { self.unreserved() }
+    }
+
+    /// The part of the guaranteed amount that is not reserved for privileged callers.
+    fn unreserved(&self) -> usize {
+        self.total - self.reserved
     }
 }
 
@@ -158,7 +164,7 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
             }
         } else {
             // Keep enough of the loan that the reserved part remains free.
-            used.loan.shrink_to(new_total.saturating_sub(budget.limit(false)));
+            used.loan.shrink_to(new_total.saturating_sub(budget.unreserved()));
         }
 
         used.total = new_total;

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use raft_kv_pki::tls::{
-    DialVerifier, REPLACED_ROOT_ADVICE, bad_certificate, dial_config, provider,
+    DialVerifier, REPLACED_ROOT_ADVICE, TlsRole, bad_certificate, dial_config, provider,
 };
 use raft_kv_pki::{
     ConnectionPurpose, Credentials, Identity, admit, key_digest_of, verify_signatures,
@@ -107,8 +107,8 @@ impl VerifiedPeer {
     /// Verifies the peer's chain again, with the roots that are trusted now.
     pub(crate) fn verify_chain(&self, live: &LiveTrust, outgoing: bool) -> Result<(), Rejection> {
         let trust = live.current();
-        trust.verifier.verify(&self.chain[0], &self.chain[1..], UnixTime::now(), outgoing)?;
-        Ok(())
+        let peer_role = if outgoing { TlsRole::Server } else { TlsRole::Client };
+        trust.verifier.verify(&self.chain[0], &self.chain[1..], UnixTime::now(), peer_role)
     }
 
     /// Returns the access that the peer has now, provided that it includes `needed`.

@@ -14,6 +14,7 @@ use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnO
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
+use crate::txn_builder::ReadConsistency;
 use crate::{Fence, fence, layout};
 
 /// Maximum number of attempts if other writers interfere.
@@ -136,8 +137,12 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn all(&self) -> Result<Vec<Alert>, Error> {
-        let mut all: Vec<Alert> =
-            self.stored(false).await?.into_iter().map(|(_, alert)| alert).collect();
+        let mut all: Vec<Alert> = self
+            .read_stored(ReadConsistency::Linearizable)
+            .await?
+            .into_iter()
+            .map(|(_, alert)| alert)
+            .collect();
         all.sort_by(|a, b| (a.last, a.kind, &a.subject).cmp(&(b.last, b.kind, &b.subject)));
         Ok(all)
     }
@@ -150,7 +155,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     pub async fn active_locally(&self) -> Result<BTreeMap<AlertKind, u64>, Error> {
         let mut open: BTreeMap<AlertKind, u64> =
             AlertKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
-        for (_, alert) in self.stored(true).await? {
+        for (_, alert) in self.read_stored(ReadConsistency::Serializable).await? {
             if alert.ended.is_none() {
                 *open.entry(alert.kind).or_default() += 1;
             }
@@ -159,8 +164,12 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     }
 
     /// Returns the stored alerts. Values that can't be decoded are ignored.
-    async fn stored(&self, serializable: bool) -> Result<Vec<(KeyValue, Alert)>, Error> {
+    async fn read_stored(
+        &self,
+        consistency: ReadConsistency,
+    ) -> Result<Vec<(KeyValue, Alert)>, Error> {
         let range = layout::alerts();
+        let serializable = consistency == ReadConsistency::Serializable;
         let request = RangeRequest { range, serializable, ..Default::default() };
         let (_, found) = self.store.range(request).await?;
         let read = |kv: KeyValue| Alert::from_bytes(kv.value.clone()).ok().map(|alert| (kv, alert));
@@ -177,7 +186,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     ) -> Result<(), Error> {
         let key = layout::alert(kind, subject);
         for _ in 0..MAX_ATTEMPTS {
-            let stored = self.stored(false).await?;
+            let stored = self.read_stored(ReadConsistency::Linearizable).await?;
             let old = stored.iter().find(|(kv, _)| kv.key == key);
             let Some(new) = change(old.map(|(_, alert)| alert)) else { return Ok(()) };
 

@@ -17,7 +17,7 @@ use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
 use crate::transaction::Transaction;
-use crate::txn_builder::read_keys;
+use crate::txn_builder::{ReadConsistency, read_keys};
 use crate::types::{Object, ObjectKey};
 use crate::{ObjectBy, layout, page};
 
@@ -133,8 +133,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             page::items(&self.store, by.clone().range(kind), page, keys_of).await?;
 
         if let ObjectBy::Index(..) = by {
-            let (_, found) =
-                read_keys(&self.store, &KindIndexes::keys(kind), revision, false).await?;
+            let (_, found) = read_keys(
+                &self.store,
+                &KindIndexes::keys(kind),
+                revision,
+                ReadConsistency::Linearizable,
+            )
+            .await?;
             let found = found.try_into().expect("one result for each key");
             by.check(kind, &KindIndexes::decode(found)?)?;
         }

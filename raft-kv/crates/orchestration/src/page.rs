@@ -7,7 +7,7 @@ use raft_kv_types::{KeyRange, KeyValue, RangeRequest, Revision, wire_struct};
 
 use crate::limits::{MAX_KEYS_PER_LIST_STEP, MAX_ORCHESTRATION_READ_KEYS, MAX_PAGE_BYTES};
 use crate::store::KeyValueStore;
-use crate::txn_builder::read_keys;
+use crate::txn_builder::{ReadConsistency, read_keys};
 
 /// Selects a page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -146,7 +146,11 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     let mut items = Vec::new();
     let mut bytes = 0;
     for wanted in wanted.chunks(MAX_ORCHESTRATION_READ_KEYS / N) {
-        let mut kvs = read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
+        let mut kvs =
+            read_keys(store, wanted.as_flattened(), revision, ReadConsistency::Linearizable)
+                .await?
+                .1
+                .into_iter();
         for keys in wanted {
             let records = std::array::from_fn(|_| kvs.next().flatten());
             bytes +=

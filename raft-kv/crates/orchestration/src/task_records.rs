@@ -10,7 +10,7 @@ use raft_kv_types::{NodeId, wire_struct};
 use crate::limits::{MAX_SLOT_SCAN, MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::{task_bytes, task_of};
-use crate::txn_builder::{CHANGED, TxnBuilder};
+use crate::txn_builder::{CHANGED, ReadConsistency, TxnBuilder, read_keys};
 use crate::types::{ObjectKey, SlotFailures, Task, TaskState, TaskStatus};
 use crate::{layout, rules, stored};
 
@@ -258,9 +258,8 @@ pub async fn task_with_status(
     status: &raft_kv_types::KeyValue,
 ) -> Result<Option<Task>, Error> {
     let Some(id) = layout::last_part(&status.key) else { return Ok(None) };
-    match crate::txn_builder::read_keys(store, &[layout::task(&id)], status.mod_revision, true)
-        .await
-    {
+    let keys = [layout::task(&id)];
+    match read_keys(store, &keys, status.mod_revision, ReadConsistency::Serializable).await {
         Err(Error::Rejected(Rejection::Compacted { .. })) => Ok(None),
         found => found?.1.remove(0).map(|kv| task_of(&kv, Some(status))).transpose(),
     }

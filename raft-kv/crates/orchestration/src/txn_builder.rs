@@ -19,11 +19,19 @@ use crate::limits::{
 };
 use crate::store::KeyValueStore;
 
+/// How current the result of a read must be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadConsistency {
+    /// The read sees every write that completed before it began.
+    Linearizable,
+    /// The read uses the local member's state, which may be out of date.
+    Serializable,
+}
+
 /// Collects the reads, writes and conditions of one transaction.
 pub struct TxnBuilder<'a, S> {
     store: &'a S,
-    /// Read from the local member, whose state may be out of date.
-    serializable: bool,
+    consistency: ReadConsistency,
     revision: Revision,
     read: BTreeMap<Bytes, Option<KeyValue>>,
     writes: BTreeMap<Bytes, Option<Bytes>>,
@@ -42,7 +50,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         let fresh = BTreeSet::new();
         Self {
             store,
-            serializable: false,
+            consistency: ReadConsistency::Linearizable,
             revision: 0,
             read,
             writes,
@@ -60,7 +68,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     /// leader. Such reads may be out of date: compare everything when committing, and never reject
     /// a request because of them.
     pub fn local(store: &'a S) -> Self {
-        Self { serializable: true, ..Self::new(store) }
+        Self { consistency: ReadConsistency::Serializable, ..Self::new(store) }
     }
 
     /// The revision of the reads; 0 before the first one.
@@ -82,7 +90,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         keys.dedup();
         for keys in keys.chunks(MAX_ORCHESTRATION_READ_KEYS) {
             let (revision, found) =
-                read_keys(self.store, keys, self.revision, self.serializable).await?;
+                read_keys(self.store, keys, self.revision, self.consistency).await?;
             self.revision = revision;
             self.read.extend(keys.iter().cloned().zip(found));
         }
@@ -269,14 +277,14 @@ pub async fn read_keys<S: KeyValueStore>(
     store: &S,
     keys: &[Bytes],
     mut revision: Revision,
-    serializable: bool,
+    consistency: ReadConsistency,
 ) -> Result<(Revision, Vec<Option<KeyValue>>), Error> {
     let mut kvs = Vec::with_capacity(keys.len());
     let mut at_once = keys.len();
 
     loop {
         let rest = &keys[kvs.len()..];
-        match read_together(store, &rest[..at_once.min(rest.len())], revision, serializable).await {
+        match read_together(store, &rest[..at_once.min(rest.len())], revision, consistency).await {
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if at_once > 1 => at_once /= 2,
             read => {
                 let (at, records) = read?;
@@ -295,12 +303,12 @@ async fn read_together<S: KeyValueStore>(
     store: &S,
     keys: &[Bytes],
     revision: Revision,
-    serializable: bool,
+    consistency: ReadConsistency,
 ) -> Result<(Revision, Vec<Option<KeyValue>>), Error> {
     let range = |key: &Bytes| RangeRequest {
         range: KeyRange::key(key.clone()),
         revision,
-        serializable,
+        serializable: consistency == ReadConsistency::Serializable,
         ..Default::default()
     };
     if let [key] = keys {

@@ -47,6 +47,15 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SENT_UNITS: usize = 1024;
 const SENT_UNIT_BYTES: usize = 16 * 1024;
 
+/// The outcome of the latest use of an endpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum EndpointHealth {
+    /// The endpoint has accepted a connection.
+    Working,
+    /// The connection to the endpoint had to be given up.
+    Failed,
+}
+
 /// A client connection over QUIC.
 ///
 /// Its certificate can be replaced while it is in use. Requests in progress complete on the old
@@ -209,7 +218,7 @@ impl RemoteConnection {
                 .map_err(|error| self.explain(error))?;
 
         *self.refusal.lock() = None;
-        self.reorder_endpoints(connection.endpoint(), false);
+        self.reorder_endpoints(connection.endpoint(), EndpointHealth::Working);
         let connection = Arc::new(connection);
 
         // If the certificate was replaced in the meantime, use this connection only once.
@@ -242,11 +251,11 @@ impl RemoteConnection {
     }
 
     /// Moves the endpoints that precede `endpoint` to the end of the list, because they have
-    /// failed. If `failed` is set, `endpoint` is moved too.
-    fn reorder_endpoints(&self, endpoint: &str, failed: bool) {
+    /// failed. If `endpoint` has failed as well, it is moved too.
+    fn reorder_endpoints(&self, endpoint: &str, health: EndpointHealth) {
         let mut endpoints = self.endpoints.lock();
         if let Some(at) = endpoints.iter().position(|known| known == endpoint) {
-            endpoints.rotate_left(at + usize::from(failed));
+            endpoints.rotate_left(at + usize::from(health == EndpointHealth::Failed));
         }
     }
 
@@ -256,7 +265,7 @@ impl RemoteConnection {
         if current.as_ref().is_some_and(|now| Arc::ptr_eq(now, connection)) {
             *current = None;
             *self.refusal.lock() = connection.refusal();
-            self.reorder_endpoints(connection.endpoint(), true);
+            self.reorder_endpoints(connection.endpoint(), EndpointHealth::Failed);
         }
     }
 

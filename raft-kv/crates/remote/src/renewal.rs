@@ -145,6 +145,15 @@ struct ClientRenewer {
     backoff: Backoff,
 }
 
+/// How new credentials differ from the credentials in use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Changed {
+    /// The certificate is new, and the roots may be new too.
+    Certificate,
+    /// Only the trusted roots are new.
+    RootsOnly,
+}
+
 impl ClientRenewer {
     /// Follows the cluster on one connection, and backs off if that fails. Returns false once the
     /// client has been dropped.
@@ -249,7 +258,7 @@ impl ClientRenewer {
         }
 
         let new = request_certificate(remote, &remote.credentials(), &self.dir).await?;
-        self.switch_to(remote, new, true).await?;
+        self.switch_to(remote, new, Changed::Certificate).await?;
         tracing::info!(root = %issuing, "renewed this client's certificate");
         Ok(true)
     }
@@ -270,7 +279,8 @@ impl ClientRenewer {
         let stored = on_disk(move || update_credentials(&cert_dir, &old, new)).await?;
 
         let is_renewed = stored.chain != old_chain;
-        self.switch_to(remote, stored, is_renewed).await?;
+        let changed = if is_renewed { Changed::Certificate } else { Changed::RootsOnly };
+        self.switch_to(remote, stored, changed).await?;
         Ok(is_renewed)
     }
 
@@ -283,17 +293,18 @@ impl ClientRenewer {
         if in_use.chain == stored.chain || !same_node {
             return Ok(false);
         }
-        self.switch_to(remote, stored, true).await?;
+        self.switch_to(remote, stored, Changed::Certificate).await?;
         Ok(true)
     }
 
-    /// Switches to new credentials. If `is_renewed` is false, only their roots have changed.
+    /// Switches to new credentials.
     async fn switch_to(
         &mut self,
         remote: &Arc<RemoteConnection>,
         new: Credentials,
-        is_renewed: bool,
+        changed: Changed,
     ) -> Result<(), Error> {
+        let is_renewed = changed == Changed::Certificate;
         let renewed = self.status.borrow().renewed + u64::from(is_renewed);
         let status = RenewalStatus::of(&new, renewed)?;
         if is_renewed {

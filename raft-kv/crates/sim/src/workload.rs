@@ -451,7 +451,11 @@ impl Workload {
         let watcher = &mut self.watchers[position];
         if let Some(key) = watcher.key {
             if let Some(revision) = cluster.progress(key) {
-                watcher.check.handed(changes, &WatchBatch::Progress(revision), self.compacted)?;
+                watcher.check.check_batch(
+                    changes,
+                    &WatchBatch::Progress(revision),
+                    self.compacted,
+                )?;
             }
             if self.random.random_bool(0.02) {
                 // The watcher moves to another member.
@@ -491,7 +495,7 @@ impl Workload {
         let compacted = self.compacted;
         let found = self.watchers.iter_mut().find(|watcher| watcher.key == Some(key));
         let Some(watcher) = found else { return Ok(()) };
-        watcher.check.handed(changes, batch, compacted)?;
+        watcher.check.check_batch(changes, batch, compacted)?;
         self.handed += 1;
         if let WatchBatch::Compacted(oldest) = batch {
             watcher.key = None;

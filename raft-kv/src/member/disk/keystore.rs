@@ -415,7 +415,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("cert")).unwrap();
         let credentials = credentials();
-        let keys = Keyring::generate().handed();
+        let keys = Keyring::generate().sealing_keys();
         let keystore = Keystore::create(dir.path(), keys.clone(), &credentials.key).unwrap();
         keystore.save(&credentials).unwrap();
         assert_eq!(Keystore::open(dir.path(), None).unwrap().load().unwrap(), credentials);
@@ -437,7 +437,7 @@ mod tests {
         let again = Keystore::open(dir.path(), Some(&key)).unwrap();
         assert_eq!(again.load().unwrap(), credentials.clone());
         assert_eq!(again.version(), 1);
-        assert_eq!(again.keyring().handed(), keys);
+        assert_eq!(again.keyring().sealing_keys(), keys);
 
         // Replace the unlock key, then remove it.
         again.relock(2, Some(&other), &credentials).unwrap();
@@ -452,7 +452,7 @@ mod tests {
         fs::create_dir(dir.path().join("cert")).unwrap();
         let (old, new, key) = (credentials(), credentials(), UnlockKey::generate());
         let keystore =
-            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+            Keystore::create(dir.path(), Keyring::generate().sealing_keys(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.relock(1, Some(&key), &old).unwrap();
         keystore.save(&new).unwrap();
@@ -470,7 +470,7 @@ mod tests {
         fs::create_dir(dir.path().join("cert")).unwrap();
         let (old, new, key) = (credentials(), credentials(), UnlockKey::generate());
         let keystore =
-            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+            Keystore::create(dir.path(), Keyring::generate().sealing_keys(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.save(&new).unwrap();
         keystore.relock(1, Some(&key), &old).unwrap();
@@ -485,7 +485,7 @@ mod tests {
 
         let (old, new) = (credentials(), credentials());
         let keystore =
-            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+            Keystore::create(dir.path(), Keyring::generate().sealing_keys(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.save(&new).unwrap();
 
@@ -505,7 +505,8 @@ mod tests {
     #[test]
     fn changes_of_keys_are_durable() {
         let dir = tempfile::tempdir().unwrap();
-        let keystore = Keystore::create(dir.path(), Keyring::generate().handed(), b"").unwrap();
+        let keystore =
+            Keystore::create(dir.path(), Keyring::generate().sealing_keys(), b"").unwrap();
         let first = keystore.keyring().seal("a", b"1");
         keystore.add(&[DataKey::generate(2), DataKey::generate(2)]).unwrap();
         keystore.activate(2).unwrap();

@@ -11,7 +11,7 @@ use std::path::Path;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::node_config::{NODE_FILE, is_node_file_intact};
-use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{Credentials, write_private};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
@@ -126,7 +126,8 @@ pub(crate) fn is_trusted(cacert: Option<&Bytes>, cert: Option<&Bytes>) -> bool {
         Some(blocks.into_iter().map(pem::Pem::into_contents).collect::<Vec<_>>())
     };
     let (Some(roots), Some(chain)) = (blocks(cacert), blocks(cert)) else { return false };
-    check_chain(&Credentials { roots, ..Credentials::default() }, &chain, true).is_ok()
+    let trusting = Credentials { roots, ..Credentials::default() };
+    check_chain(&trusting, &chain, ChainUsage::ClientAndServer).is_ok()
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::limits;
 use crate::member::context::MemberContext;
-use crate::runtime::IncomingSnapshot;
+use crate::runtime::{IncomingSnapshot, PartialFiles};
 
 /// Maximum size of a snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
@@ -42,7 +42,7 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
     if let Err(rejection) = check_disk_space(&member, incoming.bytes, dir.clone()).await {
         tracing::warn!(%from, index, bytes = incoming.bytes, %rejection, "rejected a snapshot");
         // Files of an earlier attempt are kept, so that the next one transfers less.
-        let cleanup = end_broken_transfer(&member, true);
+        let cleanup = abort_transfer(&member, PartialFiles::Keep);
         incoming.refuse(rejection.into()).await;
         drop(member);
         return cleanup.await;
@@ -51,7 +51,8 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
     // Each file is verified while the next one is transferred.
     let mut checks = SstChecks::default();
     if let Err(error) = receive_files(&member, incoming, index, &dir, &mut checks).await {
-        let cleanup = end_broken_transfer(&member, error.is_resumable());
+        let files = if error.is_resumable() { PartialFiles::Keep } else { PartialFiles::Remove };
+        let cleanup = abort_transfer(&member, files);
         drop(member);
         return cleanup.await;
     }
@@ -63,7 +64,7 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
             %from, index, %damage,
             "rejected a damaged snapshot; the sender's disk is damaged"
         );
-        member.runtime.incoming().broken(false);
+        member.runtime.incoming().abort(PartialFiles::Remove);
         return;
     }
     member.runtime.snapshot_arrived(from, message, dir);
@@ -110,12 +111,9 @@ async fn receive_files(
 
 /// Makes room for the next transfer at once. The returned future removes the kept files much later,
 /// so the caller must not hold the member while it waits.
-fn end_broken_transfer(
-    member: &MemberContext,
-    keep_files: bool,
-) -> impl Future<Output = ()> + use<> {
+fn abort_transfer(member: &MemberContext, files: PartialFiles) -> impl Future<Output = ()> + use<> {
     let incoming = member.runtime.incoming();
-    let counter = incoming.broken(keep_files);
+    let counter = incoming.abort(files);
     remove_partial_snapshot_later(incoming, counter)
 }
 

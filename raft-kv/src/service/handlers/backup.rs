@@ -100,7 +100,7 @@ impl Service {
         self.member.barrier(timeout).await?;
         let root = self.active_root()?;
         let journal = self.member.runtime.journal().clone();
-        let before = self.member.keyring.handed();
+        let before = self.member.keyring.sealing_keys();
 
         let read = move |view: &dyn StateView| {
             let page = Page::read(&journal, view, &request, RECORDS_PAGE_BYTES)?;
@@ -109,7 +109,7 @@ impl Service {
         let (page, sealing, needs_key) =
             read_large(&self.member.runtime, origin.node, timeout, read).await?;
 
-        let keys = key_created.map(|_| all_keys(before, self.member.keyring.handed()));
+        let keys = key_created.map(|_| all_keys(before, self.member.keyring.sealing_keys()));
         self.check_backup_key(key_created)?;
         // A member that has been offline fetches a new key only after it has applied the rotation,
         // so it may not have the active key yet.

@@ -8,6 +8,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
 
+use crate::ca::data_keys::UnlockKeyInStatus;
 use crate::member::clock::now_seconds;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::{Service, needs_connection};
@@ -44,16 +45,16 @@ impl Service {
                 CaResponse::Done
             }
 
-            CaRequest::AutolockStatus => ca.lock_status(false)?,
+            CaRequest::AutolockStatus => ca.lock_status(UnlockKeyInStatus::Omitted)?,
             CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
-            CaRequest::UnlockKey => ca.lock_status(true)?,
+            CaRequest::UnlockKey => ca.lock_status(UnlockKeyInStatus::Included)?,
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
 
             CaRequest::PurgePlan { purge, root } => {
                 CaResponse::Purge(ca.plan_purge(&purge, root).await?.into())
             }
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
-            CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
+            CaRequest::Keys => CaResponse::Keys(self.member.keyring.sealing_keys()),
 
             CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {

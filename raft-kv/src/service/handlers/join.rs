@@ -383,7 +383,7 @@ async fn admit_member(
     }
     let (_, members) = result?;
 
-    let keys = service.ca.handed_keys()?;
+    let keys = service.ca.keys_for_new_member()?;
     // After a purge, these may already be the new keys, so check that the member has not been
     // removed.
     if member.read(|view| raft_kv_store::read::removed(view, id))? {

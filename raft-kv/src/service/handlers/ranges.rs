@@ -99,14 +99,8 @@ impl RangeCursor {
         self.sent
     }
 
-    /// Builds a part and updates what remains. A `count` marks the last part.
-    pub(crate) fn part(
-        &mut self,
-        kvs: Vec<KeyValue>,
-        more: bool,
-        count: Option<i64>,
-    ) -> RangeChunk {
-        self.ended = count.is_some();
+    /// Builds a chunk that is not the last, and moves the cursor past its keys.
+    pub(crate) fn advance(&mut self, kvs: Vec<KeyValue>) -> RangeChunk {
         self.sent += kvs.len() as i64;
         self.left -= kvs.len() as i64;
 
@@ -122,9 +116,16 @@ impl RangeCursor {
             self.rest.range = range_after(&self.rest.range, &last.key);
         }
 
-        let more = more && count.is_some();
-        let response = RangeResponse { kvs, more, count: count.unwrap_or(0) };
-        RangeChunk { header: self.header, response, last: self.ended }
+        let response = RangeResponse { kvs, more: false, count: 0 };
+        RangeChunk { header: self.header, response, last: false }
+    }
+
+    /// Builds the last chunk. Only this chunk reports `more` and `count`, which describe the whole
+    /// range.
+    pub(crate) fn finish(&mut self, response: RangeResponse) -> RangeChunk {
+        self.ended = true;
+        self.sent += response.kvs.len() as i64;
+        RangeChunk { header: self.header, response, last: true }
     }
 }
 

@@ -12,7 +12,7 @@ use raft_kv_pki::{ClusterToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::error::Error;
 
-use super::form_cluster::find_own_endpoint;
+use super::form_cluster::{UnresolvedNames, find_own_endpoint};
 use super::forming_listener::{Formation, FormingListener};
 use crate::error::StartError;
 use crate::member::client_endpoint::ClientEndpoint;
@@ -35,7 +35,8 @@ pub fn listed_members(config: &Config) -> &[String] {
 pub async fn settle_address(config: &mut Config) -> Result<String, StartError> {
     if config.advertise_addr.is_none() {
         config.advertise_addr =
-            find_own_endpoint(config.listen_addr, listed_members(config), false).await?;
+            find_own_endpoint(config.listen_addr, listed_members(config), UnresolvedNames::GiveUp)
+                .await?;
     }
 
     let addr = validate_config(config)?;

@@ -101,7 +101,7 @@ impl NewCluster {
         let applied = state.view(raft_kv_store::read::applied)?;
         drop(state);
 
-        Ok(stage_member(staging, tuning, node, keyring.handed(), &credentials, applied)?)
+        Ok(stage_member(staging, tuning, node, keyring.sealing_keys(), &credentials, applied)?)
     }
 }
 

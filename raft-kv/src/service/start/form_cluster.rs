@@ -59,19 +59,25 @@ use crate::member::network::addresses::own_endpoint;
 /// Pause before a server is asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
+/// What [`find_own_endpoint`] does if a host name does not resolve yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UnresolvedNames {
+    /// Retries indefinitely, because the name may be this machine's own.
+    Retry,
+    /// Reports that no endpoint was found.
+    GiveUp,
+}
+
 /// Returns the entry of `endpoints` that is an address of this machine, if there is one.
-///
-/// If `wait` is true, names that do not resolve yet are retried indefinitely, because one of them
-/// may be this machine's own name.
 pub(crate) async fn find_own_endpoint(
     listen: SocketAddr,
     endpoints: &[String],
-    wait: bool,
+    unresolved: UnresolvedNames,
 ) -> Result<Option<String>, StartError> {
     let mut log = WaitLog::default();
     loop {
         match own_endpoint(listen, endpoints).await {
-            Err(Error::NotDone(why)) if wait => log.write(|| {
+            Err(Error::NotDone(why)) if unresolved == UnresolvedNames::Retry => log.write(|| {
                 format!(
                     "the addresses in {}, to determine which address is its own ({why}); or set {}",
                     Advice::MemberList,
@@ -225,7 +231,8 @@ impl Search {
         if !self.servers.contains(&caller) {
             self.servers.push(caller);
             self.obstacles.push(None);
-            self.ask(self.servers.len() - 1, Duration::ZERO, true);
+            let is_searching = true;
+            self.ask(self.servers.len() - 1, Duration::ZERO, is_searching);
         }
     }
 

@@ -18,7 +18,7 @@ use raft_kv_types::{NodeStanding, TrustState};
 use tokio::sync::{mpsc, watch};
 
 use super::create_member::{NewMember, open_parts, store_joined_member};
-use super::form_cluster::{find_own_endpoint, form_cluster, join_cluster};
+use super::form_cluster::{UnresolvedNames, find_own_endpoint, form_cluster, join_cluster};
 use super::gate::{Gate, MemberList, voters_of_new_cluster};
 use super::replay::wait_for_replay;
 use super::restored_member;
@@ -221,10 +221,13 @@ impl Node {
         let token: MemberToken = token.parse()?;
 
         // With a cluster token, the member's position in the list matters.
-        let wait = matches!(token, MemberToken::Cluster(_));
+        let unresolved = match token {
+            MemberToken::Cluster(_) => UnresolvedNames::Retry,
+            _ => UnresolvedNames::GiveUp,
+        };
         let own_endpoint = match config.advertise_addr {
             Some(_) => None,
-            None => find_own_endpoint(config.listen_addr, endpoints, wait).await?,
+            None => find_own_endpoint(config.listen_addr, endpoints, unresolved).await?,
         };
 
         let mut new = NewMember::prepare_with_detected_addr(config, own_endpoint)?;
@@ -537,7 +540,9 @@ async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Resul
     let is_last_usable = node.addr_source == AddrSource::Detected
         && node.listen_addr == listen_before
         && is_still_own(node.listen_addr, &node.advertise_addr);
-    let addr = match find_own_endpoint(node.listen_addr, &overrides.endpoints, false).await? {
+    let own_endpoint =
+        find_own_endpoint(node.listen_addr, &overrides.endpoints, UnresolvedNames::GiveUp).await?;
+    let addr = match own_endpoint {
         Some(listed) => listed,
         None if is_last_usable => return Ok(()),
         None => detect_addr(node.listen_addr)?,

@@ -11,7 +11,8 @@ use raft_kv::{Client, Credentials};
 use serde::Serialize;
 
 use super::ca_status::{
-    RotationFollower, UnattendedNodes, first_names, nodes_left_behind, status_json, status_text,
+    Follow, RotationFollower, RotationKind, UnattendedNodes, first_names, nodes_left_behind,
+    status_json, status_text,
 };
 use super::compromise;
 use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
@@ -29,11 +30,13 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
         CaCommand::Rotate(args) => rotate(connect, client, args, output).await,
         CaCommand::Abort { detach } => {
             client.abort_ca_rotation().await?;
-            RotationFollower::new(connect, client).run(!detach, output).await.map(drop)
+            let follow = if *detach { Follow::Once } else { Follow::UntilFinished };
+            RotationFollower::new(connect, client).run(follow, output).await.map(drop)
         }
-        CaCommand::Status { watch: true } => {
-            RotationFollower::new(connect, client).run(true, output).await.map(drop)
-        }
+        CaCommand::Status { watch: true } => RotationFollower::new(connect, client)
+            .run(Follow::UntilFinished, output)
+            .await
+            .map(drop),
         CaCommand::Status { watch: false } => {
             let status = client.ca_status().await?;
             output.print(|| status_json(&status), || status_text(&status))
@@ -65,7 +68,7 @@ async fn rotate(
     let unattended = UnattendedNodes::find(connect, &client, &before).await?;
     if !args.yes && !unattended.is_empty() {
         let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
-        output.print(|| plan, || unattended.text(false))?;
+        output.print(|| plan, || unattended.text(RotationKind::Planned))?;
         return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
     }
     let join_tokens =
@@ -79,7 +82,8 @@ async fn rotate(
 
     client.rotate_ca(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
     let follower = RotationFollower::after(connect, client, &before).without_waiting_for(skipped);
-    let after = follower.run(!args.detach, output).await?;
+    let follow = if args.detach { Follow::Once } else { Follow::UntilFinished };
+    let after = follower.run(follow, output).await?;
 
     let steps = remaining_steps(args, &after, join_tokens);
     output.advise(&match &steps[..] {

@@ -34,6 +34,15 @@ const STOLEN_ROOT_WAITS: &str = "The rotation begins once a majority of the vote
 /// Maximum number of nodes that a line names.
 const SHOWN_NAMES: usize = 10;
 
+/// The kind of rotation that a command is about to start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RotationKind {
+    /// The previous root stays trusted for a while.
+    Planned,
+    /// The previous root is no longer trusted once the rotation begins.
+    StolenRoot,
+}
+
 /// The nodes that a rotation would leave behind.
 #[derive(Serialize)]
 pub(super) struct UnattendedNodes(Vec<UnattendedNode>);
@@ -97,7 +106,7 @@ impl UnattendedNodes {
         self.0.is_empty()
     }
 
-    pub(super) fn text(&self, stolen: bool) -> String {
+    pub(super) fn text(&self, kind: RotationKind) -> String {
         if self.is_empty() {
             return String::new();
         }
@@ -105,7 +114,7 @@ impl UnattendedNodes {
         let mut text =
             "These nodes are stopped, or do not renew their certificates automatically. "
                 .to_owned();
-        text.push_str(if stolen {
+        text.push_str(if kind == RotationKind::StolenRoot {
             "They would lose their access\nat once, and each would have to be readmitted:\n"
         } else {
             "They would keep their\naccess until their certificates expire:\n"
@@ -117,6 +126,15 @@ impl UnattendedNodes {
         }
         text
     }
+}
+
+/// How long a command shows the progress of a rotation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Follow {
+    /// The command waits until the rotation has finished.
+    UntilFinished,
+    /// The command shows the current progress and returns, as `--detach` requests.
+    Once,
 }
 
 /// Follows a rotation to its end, even if members leave or the client's certificate is replaced.
@@ -297,13 +315,13 @@ impl<'a> RotationFollower<'a> {
         Self { unattended, ..self }
     }
 
-    /// Shows the progress until the rotation has finished, or only once if `wait` is false. Returns
-    /// the last status.
+    /// Shows the progress of the rotation, and returns its last status.
     pub(super) async fn run(
         mut self,
-        wait: bool,
+        follow: Follow,
         output: &mut Output,
     ) -> Result<CaStatus, Failure> {
+        let wait = follow == Follow::UntilFinished;
         let mut aborting = false;
         let started = Instant::now();
         let mut bars = if wait { ProgressGroup::on_terminal(output.json()) } else { None };
@@ -696,12 +714,11 @@ mod tests {
         let mut status = status();
         let unattended = UnattendedNodes::of(&status).without(|id| id == NodeId(1));
         assert_eq!(unattended.0.iter().map(|node| node.id).collect::<Vec<_>>(), [NodeId(2)]);
-        let text = |stolen| unattended.text(stolen);
-        assert!(text(false).contains("until their certificates expire"), "{}", text(false));
-        assert!(text(true).contains("readmitted"), "{}", text(true));
-        assert!(
-            text(true).ends_with("  build (client 0000000000000002), valid until 2026-01-01\n")
-        );
+        let planned = unattended.text(RotationKind::Planned);
+        assert!(planned.contains("until their certificates expire"), "{planned}");
+        let stolen = unattended.text(RotationKind::StolenRoot);
+        assert!(stolen.contains("readmitted"), "{stolen}");
+        assert!(stolen.ends_with("  build (client 0000000000000002), valid until 2026-01-01\n"));
         assert_eq!(to_json(&unattended)[0]["expires"], json!(1_767_225_600));
         // An expired certificate, and one that is no longer accepted.
         status.nodes[0].expires = Some(status.now);

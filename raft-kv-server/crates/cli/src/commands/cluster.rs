@@ -52,8 +52,7 @@ struct SnapshotsJson {
 }
 
 pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
-    let list =
-        |all: &[TransferStatus]| all.iter().map(|transfer| transfer_json(transfer, true)).collect();
+    let list = |all: &[TransferStatus]| all.iter().map(transfer_json).collect();
     let TransferCounts {
         made,
         sent: sent_bytes,

@@ -13,7 +13,9 @@ use raft_kv::certificates::{
 use raft_kv::{Client, Error, Role};
 use serde::Serialize;
 
-use super::ca_status::{DATA_KEY_TIMEOUT, POLL_INTERVAL, RotationFollower, UnattendedNodes};
+use super::ca_status::{
+    DATA_KEY_TIMEOUT, Follow, POLL_INTERVAL, RotationFollower, RotationKind, UnattendedNodes,
+};
 use crate::args::{CompromiseArgs, ConnectArgs, RotateArgs};
 use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
@@ -90,7 +92,8 @@ pub(super) async fn run(
         client.rotate_ca(rotation).await?;
     }
 
-    let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
+    let follower = RotationFollower::after(connect, client, &before);
+    let rotated = match follower.run(Follow::UntilFinished, output).await {
         // An incomplete rotation has replaced the root, even though it excluded some nodes.
         Err(failure) if failure.kind != Kind::Incomplete => return Err(failure),
         rotated => rotated.map(drop),
@@ -130,7 +133,10 @@ fn print_plan(
 ) -> Result<(), Failure> {
     output.print(
         || ReportJson { phase: "planned", report: plan, unattended },
-        || plan_text(plan, since) + &unattended.map_or(String::new(), |nodes| nodes.text(true)),
+        || {
+            plan_text(plan, since)
+                + &unattended.map_or(String::new(), |nodes| nodes.text(RotationKind::StolenRoot))
+        },
     )
 }
 

@@ -100,7 +100,8 @@ async fn keep_alive(
             Ok(status) => {
                 granted = status.granted.max(status.remaining.unwrap_or_default());
                 missed = 0;
-                output.print(|| lease_status_json(&status, false), || status_text(&status))?;
+                let with_keys = false;
+                output.print(|| lease_status_json(&status, with_keys), || status_text(&status))?;
                 if once {
                     return Ok(());
                 }

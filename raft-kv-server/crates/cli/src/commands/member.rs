@@ -187,7 +187,9 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
             return Err(conflict(MemberField::Address, addr));
         }
     }
-    check_room(members, false)
+
+    let is_replica = false;
+    check_room(members, is_replica)
 }
 
 /// The addresses of some voters, for the command that joins a new member.

@@ -260,7 +260,8 @@ async fn follow(
 
 /// Draws a progress bar for the running rollback, until this future is dropped.
 async fn show_progress(client: &Client) -> Infallible {
-    let mut bar = Progress::new(false);
+    let is_json = false;
+    let mut bar = Progress::new(is_json);
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // The rollback's own request reports any problem with the connection.
@@ -344,11 +345,7 @@ async fn preview(
         for difference in &page.changes {
             // The rollback leaves this secret unchanged, but the cluster has counted it.
             if secrets.keeps(&difference.key) {
-                match (&difference.old, &difference.new) {
-                    (None, _) => pages.counts.created -= 1,
-                    (_, None) => pages.counts.deleted -= 1,
-                    _ => pages.counts.changed -= 1,
-                }
+                subtract_from_counts(&mut pages.counts, difference);
                 continue;
             }
 
@@ -405,6 +402,15 @@ async fn preview(
         },
     )?;
     Ok(created + changed + deleted)
+}
+
+/// Removes one difference from the counts that the cluster has reported.
+fn subtract_from_counts(counts: &mut DiffCounts, difference: &KeyChange) {
+    match (&difference.old, &difference.new) {
+        (None, _) => counts.created -= 1,
+        (_, None) => counts.deleted -= 1,
+        _ => counts.changed -= 1,
+    }
 }
 
 #[derive(Serialize)]

@@ -86,7 +86,8 @@ pub fn service_link(state: &Orchestration, id: &str) -> Markup {
 pub fn worker_link(worker: Option<&Worker>) -> Markup {
     let Some(worker) = worker else { return text("-") };
     let id = worker.id.to_string();
-    html! { a href=(link("worker", &[("id", &id)])) { (text(if worker.name.is_empty() { &id } else { &worker.name })) } }
+    let label = if worker.name.is_empty() { &id } else { &worker.name };
+    html! { a href=(link("worker", &[("id", &id)])) { (text(label)) } }
 }
 
 /// Renders the active alerts. `is_shown` receives each alert's subject, and decides whether the
@@ -104,14 +105,20 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
 
     html! {
         @for alert in state.alerts.iter().filter(|alert| is_shown(&alert.subject)) {
-            p.notice.bad { strong { (alert.kind.as_str()) } " " (subject(alert)) ": " (text(&alert.text)) " (" (time(alert.first)) ")" }
+            p.notice.bad {
+                strong { (alert.kind.as_str()) } " " (subject(alert)) ": "
+                (text(&alert.text)) " (" (time(alert.first)) ")"
+            }
         }
     }
 }
 
+/// Failed tasks, grouped by service and slot, with the newest task first.
+type FailedBySlot<'a> = BTreeMap<(&'a str, u64), Vec<&'a Task>>;
+
 /// Removes the finished tasks that have been replaced, and returns the failed ones among them,
 /// grouped by service and slot.
-fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<&'a Task>> {
+fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> FailedBySlot<'a> {
     let mut failed = BTreeMap::<_, Vec<&Task>>::new();
     let mut shown = BTreeSet::new();
 
@@ -127,6 +134,24 @@ fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<
     failed
 }
 
+/// Returns how many earlier tasks in this task's slot have failed, whether they are still stored or
+/// have been deleted, and the most recent error. Returns `None` if none of them has failed.
+fn earlier_failures(
+    state: &Orchestration,
+    failed: &FailedBySlot,
+    task: &Task,
+) -> Option<(u64, String)> {
+    let stored = failed.get(&(task.service.as_str(), task.slot)).map_or(&[][..], Vec::as_slice);
+    let deleted = state.failures.get(&(task.service.clone(), task.slot));
+
+    let count = stored.len() as u64 + deleted.map_or(0, |deleted| deleted.count);
+    let last_error = match stored.first() {
+        Some(newest) => newest.status.summary(),
+        None => deleted?.last_error.clone(),
+    };
+    Some((count, last_error))
+}
+
 /// Renders a table with one row per slot of `tasks`, and tabs that link back to `page`. `fields`
 /// selects the state to show and the sort order.
 pub fn task_table(
@@ -137,29 +162,17 @@ pub fn task_table(
 ) -> Markup {
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
     let failed = take_replaced(&mut tasks);
+    let restarts = |task: &Task| earlier_failures(state, &failed, task);
 
-    // Returns the number of failed tasks in the task's slot, both replaced and deleted, and the
-    // most recent error. Returns `None` if no earlier task in the slot has failed.
-    let restarts = |task: &Task| {
-        let stored = failed.get(&(task.service.as_str(), task.slot)).map_or(&[][..], Vec::as_slice);
-        let deleted = state.failures.get(&(task.service.clone(), task.slot));
-        let count = stored.len() as u64 + deleted.map_or(0, |deleted| deleted.count);
-        let last_error = match stored.first() {
-            Some(newest) => newest.status.summary(),
-            None => deleted?.last_error.clone(),
-        };
-        Some((count, last_error))
-    };
-
-    let wanted = fields.text("state");
+    let filter = fields.text("state");
     let order = fields.text("sort");
-    let address = |wanted: &str, order: &str| {
+    let tab_link = |filter: &str, order: &str| {
         link(
             page,
             &[
                 ("id", fields.text("id")),
                 ("search", fields.text("search")),
-                ("state", wanted),
+                ("state", filter),
                 ("sort", order),
             ],
         )
@@ -169,7 +182,7 @@ pub fn task_table(
     for task in tasks.iter() {
         *counts.entry(state_of(task)).or_default() += 1;
     }
-    tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
+    tasks.retain(|task| filter.is_empty() || filter == state_of(task));
 
     tasks.sort_by_key(|task| {
         (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created))
@@ -186,6 +199,7 @@ pub fn task_table(
         }),
     }
 
+    let header = ["ID", "Service", "Worker", "State", "Restarts", "Changed", "Last problem"];
     let row = |task: &&Task| {
         let (count, last_error) = restarts(task).unwrap_or_default();
         let is_looping = count > 0 && state.problem_of(&task.service) == Some(AlertKind::CrashLoop);
@@ -202,19 +216,19 @@ pub fn task_table(
 
     html! {
         nav.tabs aria-label="State" {
-            a href=(address("", order)) aria-current=[wanted.is_empty().then_some("true")] { "all" }
+            a href=(tab_link("", order)) aria-current=[filter.is_empty().then_some("true")] { "all" }
             @for (name, count) in counts {
-                a href=(address(name, order)) aria-current=[(name == wanted).then_some("true")] { (count) " " (name) }
+                a href=(tab_link(name, order)) aria-current=[(name == filter).then_some("true")] { (count) " " (name) }
             }
         }
         nav.tabs aria-label="Order" {
             span.dim { "Sort by" }
-            a href=(address(wanted, "")) aria-current=[order.is_empty().then_some("true")] { "problems" }
+            a href=(tab_link(filter, "")) aria-current=[order.is_empty().then_some("true")] { "problems" }
             @for name in ORDERS {
-                a href=(address(wanted, name)) aria-current=[(name == order).then_some("true")] { (name) }
+                a href=(tab_link(filter, name)) aria-current=[(name == order).then_some("true")] { (name) }
             }
         }
-        (first_rows(["ID", "Service", "Worker", "State", "Restarts", "Changed", "Last problem"], &tasks, row, "No tasks."))
+        (first_rows(header, &tasks, row, "No tasks."))
     }
 }
 

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
+use raft_kv::logging::Format;
 use raft_kv_server::etcd::ETCD_VERSION;
 
 use self::translate::{EtcdOptions, Machine, translate, without_effect};
@@ -51,7 +52,7 @@ pub fn main(words: &[OsString]) -> ExitCode {
 
     let result = match &words[..] {
         [first, snapshot, options @ ..] if first == CHECK && !snapshot.starts_with('-') => {
-            let _log = log_to_stderr(None, "warn", false);
+            let _log = log_to_stderr(None, "warn", Format::Text);
             start_words(options).and_then(|words| check::run(&words, Path::new(snapshot)))
         }
         _ if words.iter().any(|word| word.split('=').next() == Some(CHECK)) => Err(Failure::usage(
@@ -60,14 +61,14 @@ pub fn main(words: &[OsString]) -> ExitCode {
         _ => Err(run(&words)),
     };
     result.map_or_else(
-        |failure| ExitCode::from(report_member_failure(&failure, false)),
+        |failure| ExitCode::from(report_member_failure(&failure, Format::Text)),
         |()| ExitCode::SUCCESS,
     )
 }
 
 /// Replaces this process with `raft-kv start`. Returns only if that fails.
 fn run(words: &[String]) -> Failure {
-    let log = log_to_stderr(None, "info", false);
+    let log = log_to_stderr(None, "info", Format::Text);
     let words = match start_words(words) {
         Ok(words) => words,
         Err(failure) => return failure,

@@ -417,7 +417,9 @@ pub fn members_json<'a>(members: &'a [Member], status: &'a MembersStatus) -> imp
         role: role_word(member.role),
         leader: Some(member.record.id) == status.leader,
         responds: status.responds(member),
-        snapshot: status.snapshot_for(member).map(|transfer| transfer_json(transfer, false)),
+        snapshot: status
+            .snapshot_for(member)
+            .map(|transfer| TransferJson { member: None, ..transfer_json(transfer) }),
         catch_up_problem: status.problem_of(member).map(CatchUpProblem::as_str),
         version: status.version(member),
     };
@@ -452,15 +454,9 @@ pub struct TransferJson {
 }
 
 /// The progress of a snapshot in JSON.
-pub fn transfer_json(transfer: &TransferStatus, with_member: bool) -> TransferJson {
+pub fn transfer_json(transfer: &TransferStatus) -> TransferJson {
     let TransferStatus { member, bytes, done, rate, .. } = *transfer;
-    TransferJson {
-        member: with_member.then_some(member),
-        bytes,
-        done,
-        percent: transfer.percent(),
-        rate,
-    }
+    TransferJson { member: Some(member), bytes, done, percent: transfer.percent(), rate }
 }
 
 #[cfg(test)]

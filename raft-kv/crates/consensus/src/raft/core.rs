@@ -62,6 +62,14 @@ enum DroppedFiles {
     Erase,
 }
 
+/// What a write to the log contains.
+struct WriteContent {
+    /// The write holds entries or a snapshot.
+    has_entries: bool,
+    /// The write holds a new term or vote.
+    has_vote: bool,
+}
+
 /// A write that is not on disk yet.
 struct PendingWrite {
     number: u64,
@@ -69,10 +77,7 @@ struct PendingWrite {
     ready: u64,
     /// The value of the tick counter when the write was staged.
     staged_at: usize,
-    /// The write holds entries or a snapshot.
-    has_entries: bool,
-    /// The write holds a new term or vote.
-    has_vote: bool,
+    content: WriteContent,
     /// Messages that may be sent once the write is on disk.
     messages: Vec<(NodeId, PeerMessage)>,
 }
@@ -180,7 +185,8 @@ impl<L: LogView> RaftCore<L> {
             silent_ticks: BTreeMap::new(),
         };
 
-        core.election_timer.update(&mut core.raw, false);
+        let began_election = false;
+        core.election_timer.update(&mut core.raw, began_election);
         core.last_leadership = core.leadership();
         core.check_failure()?;
         Ok(core)
@@ -563,7 +569,8 @@ impl<L: LogView> RaftCore<L> {
 
     fn unpersisted(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        log.persisted != log.last_index() || self.outstanding.iter().any(|write| write.has_entries)
+        log.persisted != log.last_index()
+            || self.outstanding.iter().any(|write| write.content.has_entries)
     }
 
     /// Starts the election that was requested, if that is possible now. Returns whether it did.
@@ -756,7 +763,7 @@ impl<L: LogView> RaftCore<L> {
             DroppedFiles::Erase => log.stage_erase(self.writes, meta),
             DroppedFiles::Recycle => log.stage_truncate(self.writes, meta),
         });
-        self.track_write(false, false);
+        self.track_write(WriteContent { has_entries: false, has_vote: false });
     }
 
     /// Notes that writes up to `number` are on disk, and releases the messages that waited for
@@ -874,7 +881,7 @@ impl<L: LogView> RaftCore<L> {
         self.writes += 1;
         let number = self.writes;
         out.writes.push(self.raw.mut_store().log.stage_snapshot(number, hard, &meta));
-        self.track_write(true, has_vote);
+        self.track_write(WriteContent { has_entries: true, has_vote });
 
         self.handed_out = meta.index;
         self.apply_queue.skip_held();
@@ -894,18 +901,17 @@ impl<L: LogView> RaftCore<L> {
         self.writes += 1;
         let number = self.writes;
         out.writes.push(self.raw.mut_store().log.stage(number, changed_hard, entries));
-        self.track_write(!entries.is_empty(), has_vote);
+        self.track_write(WriteContent { has_entries: !entries.is_empty(), has_vote });
         self.send_window.appended(entries);
     }
 
-    fn track_write(&mut self, has_entries: bool, has_vote: bool) {
+    fn track_write(&mut self, content: WriteContent) {
         let number = self.writes;
         self.outstanding.push_back(PendingWrite {
             number,
             ready: 0,
             staged_at: self.ticks,
-            has_entries,
-            has_vote,
+            content,
             messages: Vec::new(),
         });
     }
@@ -949,7 +955,7 @@ impl<L: LogView> RaftCore<L> {
 
         let awaited_write = match barrier {
             Barrier::AllWrites => self.outstanding.back_mut(),
-            Barrier::Vote => self.outstanding.iter_mut().rev().find(|write| write.has_vote),
+            Barrier::Vote => self.outstanding.iter_mut().rev().find(|write| write.content.has_vote),
         };
         match awaited_write {
             Some(write) if !mutation!(SendBeforeDurable) => write.messages.extend(messages),

@@ -42,11 +42,11 @@ impl ElectionTimer {
         new
     }
 
-    /// Replaces the timeout of raft-rs with our own. A new one is drawn if the role or the term has
-    /// changed, or if an election has just `begun`.
-    pub(super) fn update<S: Storage>(&mut self, raw: &mut RawNode<S>, begun: bool) {
+    /// Replaces the timeout of raft-rs with our own. A new timeout is drawn if the role or the term
+    /// has changed, or if an election has just begun.
+    pub(super) fn update<S: Storage>(&mut self, raw: &mut RawNode<S>, began_election: bool) {
         let now = (raw.raft.term, raw.raft.state);
-        if begun || now != self.seen {
+        if began_election || now != self.seen {
             self.seen = now;
             self.draw();
         }

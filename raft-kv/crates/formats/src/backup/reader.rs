@@ -16,6 +16,11 @@ use super::{
 };
 use crate::messages::BackupInfo;
 
+/// The position of the format's version in the file, in bytes.
+const VERSION_OFFSET: usize = 8;
+/// The position of the header's length in the file, in bytes.
+const HEADER_LENGTH_OFFSET: usize = 12;
+
 /// Why a file can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FormatError {
@@ -129,9 +134,13 @@ impl<R: Read> BackupReader<R> {
             return Err(FormatError::NotABackup("it is not a raft-kv backup"));
         }
 
-        let len = word(12) as usize;
+        let version = word(VERSION_OFFSET);
+        let len = word(HEADER_LENGTH_OFFSET) as usize;
         if len > MAX_FILE_HEADER_BYTES {
-            return Err(FormatError::damaged(12, "its header is too long"));
+            return Err(FormatError::damaged(
+                HEADER_LENGTH_OFFSET as u64,
+                "its header is too long",
+            ));
         }
         let mut header = vec![0; len];
         source.exact(&mut header, "its header")?;
@@ -141,11 +150,10 @@ impl<R: Read> BackupReader<R> {
             return Err(FormatError::damaged(0, "the checksum of its header is wrong"));
         }
         // The checksum is verified first, so that damage is not reported as a newer version.
-        if word(8) != VERSION {
+        if version != VERSION {
             let why = format!(
-                "it has version {}, written by a newer raft-kv; this binary supports version \
-                 {VERSION}",
-                word(8)
+                "it has version {version}, written by a newer raft-kv; this binary supports \
+                 version {VERSION}"
             );
             return Err(FormatError::Rejected(Rejection::invalid("backup", why)));
         }

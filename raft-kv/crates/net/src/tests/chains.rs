@@ -2,7 +2,7 @@
 //! the new root and nodes that trust only an earlier one accept them, with or without
 //! intermediates. Nobody accepts them after the key was revoked.
 
-use raft_kv_pki::tls::check_chain;
+use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{
     CROSS_VALIDITY, CustomRoot, RootKey, ca_key_digests, certificates_above_leaf,
     check_cross_certificate, check_custom_root, custom_root_from_pem, split_certificates,
@@ -98,15 +98,15 @@ fn a_chain_is_accepted_with_either_root() {
         let other = custom_ca("new", new_depth, kinds[0]);
         for role in [Role::Manager, Role::Client, Role::Worker] {
             let chain = chain(&new, &old, role);
-            let server = role == Role::Manager;
-            check_chain(&only(&new), &chain, server).unwrap();
-            check_chain(&only(&old), &chain, server).unwrap();
-            check_chain(&only(&other), &chain, server).unwrap_err();
+            let usage = ChainUsage::of(role);
+            check_chain(&only(&new), &chain, usage).unwrap();
+            check_chain(&only(&old), &chain, usage).unwrap();
+            check_chain(&only(&other), &chain, usage).unwrap_err();
 
             // Without the cross certificate, the chain leads only to the new root.
             let plain = &chain[..=usize::from(new_depth)];
-            check_chain(&only(&new), plain, server).unwrap();
-            check_chain(&only(&old), plain, server).unwrap_err();
+            check_chain(&only(&new), plain, usage).unwrap();
+            check_chain(&only(&old), plain, usage).unwrap_err();
         }
     }
 }
@@ -136,9 +136,9 @@ fn a_node_trusts_its_signing_ca_but_no_other_ca_of_the_company() {
     let roots = [production.authority.published(), next.authority.published()].concat();
     let node = Credentials::new(&NodeKey::generate(), &[] as &[Bytes], &roots);
 
-    check_chain(&node, &chain_of(&production), true).unwrap();
-    check_chain(&node, &chain_of(&next), true).unwrap();
-    check_chain(&node, &chain_of(&staging), true).unwrap_err();
+    check_chain(&node, &chain_of(&production), ChainUsage::ClientAndServer).unwrap();
+    check_chain(&node, &chain_of(&next), ChainUsage::ClientAndServer).unwrap();
+    check_chain(&node, &chain_of(&staging), ChainUsage::ClientAndServer).unwrap_err();
 }
 
 /// The cluster's own CA after some rotations, with all roots that it has had, the oldest first.
@@ -181,7 +181,7 @@ fn members_are_accepted_by_clients_that_missed_rotations() {
         check_chain(
             &Credentials { roots: vec![root.clone()], ..Credentials::default() },
             chain,
-            true,
+            ChainUsage::ClientAndServer,
         )
         .is_ok()
     };
@@ -210,13 +210,13 @@ fn a_chain_with_a_revoked_key_is_rejected() {
     let chain = chain(&new, &old, Role::Manager);
     let signer = ca_key_digests(&new.authority.root, &new.authority.via).unwrap()[0];
     let after_abort = Credentials { revoked_keys: vec![signer], ..only(&old) };
-    check_chain(&only(&old), &chain, true).unwrap();
-    check_chain(&after_abort, &chain, true).unwrap_err();
+    check_chain(&only(&old), &chain, ChainUsage::ClientAndServer).unwrap();
+    check_chain(&after_abort, &chain, ChainUsage::ClientAndServer).unwrap_err();
     // Certificates issued by the old root itself remain valid.
     let leaf = leaf(&old, Role::Manager);
     let own: Vec<Vec<u8>> =
         std::iter::once(leaf).chain(old.authority.via.iter().map(|der| der.to_vec())).collect();
-    check_chain(&after_abort, &own, true).unwrap();
+    check_chain(&after_abort, &own, ChainUsage::ClientAndServer).unwrap();
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn a_leaf_cannot_sign() {
     let new = custom_ca("new", 0, &rcgen::PKCS_ECDSA_P256_SHA256);
     let mut chain = chain(&new, &old, Role::Manager);
     chain.swap(0, 1);
-    check_chain(&only(&old), &chain, true).unwrap_err();
-    check_chain(&only(&new), &chain, true).unwrap_err();
-    check_chain(&only(&new), &[], true).unwrap_err();
+    check_chain(&only(&old), &chain, ChainUsage::ClientAndServer).unwrap_err();
+    check_chain(&only(&new), &chain, ChainUsage::ClientAndServer).unwrap_err();
+    check_chain(&only(&new), &[], ChainUsage::ClientAndServer).unwrap_err();
 }

@@ -275,7 +275,7 @@ async fn read_tasks<S: KeyValueStore>(
     revision: Revision,
 ) -> Result<Vec<Option<Task>>, Error> {
     let keys = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]);
-    let kvs = read(store, keys, revision, false).await?;
+    let kvs = read(store, keys, revision, Values::Included).await?;
     let mut tasks = Vec::with_capacity(ids.len());
     for pair in kvs.chunks(2) {
         let task = match &pair[0] {
@@ -292,7 +292,7 @@ async fn read_objects<S: KeyValueStore>(
     keys: &[ObjectKey],
     revision: Revision,
 ) -> Result<Vec<Option<RequiredObject>>, Error> {
-    let kvs = read(store, keys.iter().map(layout::object), revision, false).await?;
+    let kvs = read(store, keys.iter().map(layout::object), revision, Values::Included).await?;
     let mut objects = Vec::with_capacity(kvs.len());
     for kv in &kvs {
         let Some(object) = kv.as_ref().map(|kv| object_of(kv, None)).transpose()? else {
@@ -314,7 +314,7 @@ async fn read_revisions<S: KeyValueStore>(
 ) -> Result<Vec<(ObjectKey, Revision)>, Error> {
     let mut existing = Vec::new();
     for keys in keys.chunks(LOOK_AT_ONCE) {
-        let found = read(store, keys.iter().map(layout::object), revision, true).await?;
+        let found = read(store, keys.iter().map(layout::object), revision, Values::Omitted).await?;
         let versions =
             keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
         existing.extend(versions);
@@ -322,17 +322,26 @@ async fn read_revisions<S: KeyValueStore>(
     Ok(existing)
 }
 
+/// Whether a read returns the values of its keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Values {
+    /// The read returns each value.
+    Included,
+    /// The read returns only the keys and their revisions.
+    Omitted,
+}
+
 /// Reads individual keys in one transaction, at a revision that this member has.
 async fn read<S: KeyValueStore>(
     store: &S,
     keys: impl Iterator<Item = Bytes>,
     revision: Revision,
-    keys_only: bool,
+    values: Values,
 ) -> Result<Vec<Option<KeyValue>>, Error> {
     let request = |key| RangeRequest {
         range: KeyRange::key(key),
         revision,
-        keys_only,
+        keys_only: values == Values::Omitted,
         serializable: true,
         ..Default::default()
     };

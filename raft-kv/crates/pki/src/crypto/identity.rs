@@ -117,7 +117,7 @@ fn hex_id(text: &str, field: &str) -> Result<u64, Rejection> {
     let is_lowercase_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
     match u64::from_str_radix(text, 16) {
         Ok(id) if id != 0 && text.len() == 16 && text.chars().all(is_lowercase_hex) => Ok(id),
-        _ => reject(format!("its {field} is not 16 hexadecimal digits")),
+        _ => reject(format!("its {field} is not a nonzero ID of 16 lowercase hexadecimal digits")),
     }
 }
 

@@ -154,7 +154,7 @@ impl Keyring {
     }
 
     /// Returns all keys, to be sent to another member or stored on disk in encrypted form.
-    pub fn handed(&self) -> SealingKeys {
+    pub fn sealing_keys(&self) -> SealingKeys {
         let ring = self.0.read();
         SealingKeys { keys: ring.keys.clone(), active: ring.active, unlock: None }
     }
@@ -270,7 +270,7 @@ mod tests {
     fn the_active_key_encrypts_and_every_key_decrypts() {
         let ring = Keyring::generate();
         let first = ring.seal("a", b"1");
-        let mut keys = ring.handed();
+        let mut keys = ring.sealing_keys();
         keys.keys.push(DataKey::generate(2));
         ring.take(keys.clone());
         assert_eq!(ring.seal("a", b"2").key(), Some(1));
@@ -279,7 +279,7 @@ mod tests {
         check(&ring, "a", &first, Some(b"1"));
         ring.take(SealingKeys { keys: keys.keys.split_off(1), active: 2, unlock: None });
         check(&ring, "a", &first, None);
-        assert!(Keyring::from_keys(ring.handed().keys, 1).is_err());
+        assert!(Keyring::from_keys(ring.sealing_keys().keys, 1).is_err());
     }
 
     #[test]
@@ -307,8 +307,9 @@ mod tests {
     #[test]
     fn debug_output_never_contains_a_key() {
         let ring = Keyring::generate();
-        let key = &ring.handed().keys[0];
-        let text = format!("{ring:?} {key:?} {:?} {:?}", ring.handed(), UnlockKey::generate());
+        let key = &ring.sealing_keys().keys[0];
+        let text =
+            format!("{ring:?} {key:?} {:?} {:?}", ring.sealing_keys(), UnlockKey::generate());
         assert_eq!(
             text,
             "Keyring { keys: [DataKey { id: 1, .. }], active: 1 } DataKey { id: 1, .. } \

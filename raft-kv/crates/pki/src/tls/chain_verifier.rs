@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raft_kv_types::KeyDigest;
+use raft_kv_types::Role;
 use raft_kv_types::error::Rejection;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -63,6 +64,15 @@ macro_rules! verify_signatures {
             $crate::tls::provider().signature_verification_algorithms.supported_schemes()
         }
     };
+}
+
+/// The side of a TLS connection that presents a certificate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TlsRole {
+    /// The side that opened the connection.
+    Client,
+    /// The side that accepted the connection.
+    Server,
 }
 
 /// Verifies certificate chains against the trusted roots.
@@ -183,19 +193,18 @@ impl ChainVerifier {
             .map(drop)
     }
 
-    /// Repeats the verification of the handshake for an open connection. `server` is true if this
-    /// node opened it.
+    /// Repeats the verification of the handshake for an open connection. `role` is the peer's role, so
+    /// it is [`TlsRole::Server`] if this node opened the connection.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
-        server: bool,
+        role: TlsRole,
     ) -> Result<(), Rejection> {
-        let verified = if server {
-            self.verify_server(leaf, others, now)
-        } else {
-            self.verify_client(leaf, others, now).map(drop)
+        let verified = match role {
+            TlsRole::Server => self.verify_server(leaf, others, now),
+            TlsRole::Client => self.verify_client(leaf, others, now).map(drop),
         };
         verified.map_err(|error| bad_certificate(format!("it {}", certificate_error(&error))))
     }
@@ -230,23 +239,43 @@ pub fn direct_root_of(credentials: &Credentials) -> Result<Option<RootDigest>, R
     Ok(None)
 }
 
-/// Checks whether a node with the trusted roots of `trusting` accepts `chain` (leaf first) now: as
-/// a client certificate and, if `server` is true, also as a server certificate.
+/// The TLS roles in which a certificate chain must be accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChainUsage {
+    /// The chain must be valid for a client.
+    Client,
+    /// The chain must be valid for both a client and a server, as a member's chain is.
+    ClientAndServer,
+}
+
+impl ChainUsage {
+    /// Returns the usage that the certificate of a node with `role` must allow.
+    pub fn of(role: Role) -> Self {
+        if role.is_member() { Self::ClientAndServer } else { Self::Client }
+    }
+}
+
+/// Checks whether a node with the trusted roots of `trusting` currently accepts `chain` (leaf
+/// first) for `usage`.
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] with the reason.
 pub fn check_chain(
     trusting: &Credentials,
     chain: &[Vec<u8>],
-    server: bool,
+    usage: ChainUsage,
 ) -> Result<(), Rejection> {
     let verifier = ChainVerifier::new(trusting)?;
     let chain = certificates(chain);
     let (leaf, others) =
         chain.split_first().ok_or_else(|| bad_certificate("there is no certificate"))?;
+
     let now = UnixTime::now();
-    verifier.verify(leaf, others, now, false)?;
-    if server { verifier.verify(leaf, others, now, true) } else { Ok(()) }
+    verifier.verify(leaf, others, now, TlsRole::Client)?;
+    match usage {
+        ChainUsage::Client => Ok(()),
+        ChainUsage::ClientAndServer => verifier.verify(leaf, others, now, TlsRole::Server),
+    }
 }
 
 /// Converts DER certificates to the type that rustls uses.

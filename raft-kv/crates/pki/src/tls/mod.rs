@@ -4,8 +4,8 @@ mod chain_verifier;
 mod server_verifier;
 
 pub use chain_verifier::{
-    ChainVerifier, Verifiers, bad_certificate, certificate_error, certificates, check_chain,
-    direct_root_of, provider, root_store, verifiers,
+    ChainUsage, ChainVerifier, TlsRole, Verifiers, bad_certificate, certificate_error,
+    certificates, check_chain, direct_root_of, provider, root_store, verifiers,
 };
 pub use server_verifier::{
     DialVerifier, ExpectedServer, REPLACED_ROOT_ADVICE, dial_config, enrollment_tls_config,

@@ -43,20 +43,20 @@ impl WatchCheck {
     }
 
     /// The events of a revision that this watcher must receive.
-    fn owed(&self, change: &RevisionEvents) -> Vec<Event> {
+    fn expected_events(&self, change: &RevisionEvents) -> Vec<Event> {
         change.events.iter().filter(|event| self.wants(event)).cloned().collect()
     }
 
     /// The first revision up to `to` with events that this watcher must still receive.
-    fn next_owed(&self, changes: &ChangeHistory, to: Revision) -> Option<Revision> {
+    fn next_expected_revision(&self, changes: &ChangeHistory, to: Revision) -> Option<Revision> {
         (self.done + 1..=to).find(|revision| {
-            changes.get(*revision).is_some_and(|change| !self.owed(change).is_empty())
+            changes.get(*revision).is_some_and(|change| !self.expected_events(change).is_empty())
         })
     }
 
     /// Checks a batch that the watcher received. `compacted` is the highest revision up to which
     /// the history may have been compacted.
-    pub fn handed(
+    pub fn check_batch(
         &mut self,
         changes: &ChangeHistory,
         batch: &WatchBatch,
@@ -77,25 +77,27 @@ impl WatchCheck {
                 }
                 none => *none = Some(part.clone()),
             },
-            WatchBatch::Changes(handed) => {
-                let first_revision = handed.first().map(|first| first.revision);
-                let mut handed = handed.clone();
+            WatchBatch::Changes(received) => {
+                let first_revision = received.first().map(|first| first.revision);
+                let mut received = received.clone();
                 // The first change may be the last part of a revision that arrived in parts.
                 if let Some(mut parts) = self.parts.take() {
                     if first_revision == Some(parts.revision) {
-                        parts.events.extend(handed.remove(0).events);
+                        parts.events.extend(received.remove(0).events);
                     }
-                    handed.insert(0, parts);
+                    received.insert(0, parts);
                 }
-                handed.iter().try_for_each(|change| self.change(changes, change, compacted))?;
+                received
+                    .iter()
+                    .try_for_each(|change| self.check_revision(changes, change, compacted))?;
             }
             WatchBatch::Progress(revision) => {
                 if let Some(parts) = self.parts.take() {
-                    self.change(changes, &parts, compacted)?;
+                    self.check_revision(changes, &parts, compacted)?;
                 }
-                if let Some(owed) = self.next_owed(changes, *revision) {
+                if let Some(expected) = self.next_expected_revision(changes, *revision) {
                     let why = format!(
-                        "progress up to revision {revision} was reported, but revision {owed} was \
+                        "progress up to revision {revision} was reported, but revision {expected} was \
                          not delivered"
                     );
                     return violation("watch", why);
@@ -116,23 +118,23 @@ impl WatchCheck {
 
     /// Checks that a complete revision is the next one that this watcher must receive, and that it
     /// contains exactly the expected events. Then advances `done` to that revision.
-    fn change(
+    fn check_revision(
         &mut self,
         changes: &ChangeHistory,
-        handed: &RevisionEvents,
+        received: &RevisionEvents,
         compacted: Revision,
     ) -> CheckResult {
-        let revision = handed.revision;
+        let revision = received.revision;
         if revision <= self.done {
             return violation(
                 "watch",
                 format!("revision {revision} arrived after revision {}", self.done),
             );
         }
-        if let Some(owed) = self.next_owed(changes, revision - 1) {
+        if let Some(expected) = self.next_expected_revision(changes, revision - 1) {
             return violation(
                 "watch",
-                format!("revision {revision} arrived, but revision {owed} was skipped"),
+                format!("revision {revision} arrived, but revision {expected} was skipped"),
             );
         }
         let Some(change) = changes.get(revision) else {
@@ -142,18 +144,18 @@ impl WatchCheck {
             );
         };
 
-        let mut owed = self.owed(change);
-        for (event, handed) in owed.iter_mut().zip(&handed.events) {
+        let mut expected = self.expected_events(change);
+        for (event, received) in expected.iter_mut().zip(&received.events) {
             // At and below the compacted revision, the previous value is no longer available.
-            if !self.request.prev_kv || (handed.prev.is_none() && revision <= compacted) {
+            if !self.request.prev_kv || (received.prev.is_none() && revision <= compacted) {
                 event.prev = None;
             }
         }
 
-        if owed != handed.events {
+        if expected != received.events {
             return violation(
                 "watch",
-                format!("revision {revision} has {:?}, expected {owed:?}", handed.events),
+                format!("revision {revision} has {:?}, expected {expected:?}", received.events),
             );
         }
 
@@ -176,17 +178,17 @@ mod tests {
         }
         let request = WatchRequest::key("a");
         let mut check = WatchCheck::new(request, 1);
-        batches.iter().try_for_each(|batch| check.handed(&changes, batch, 3))
+        batches.iter().try_for_each(|batch| check.check_batch(&changes, batch, 3))
     }
 
-    fn handed(revisions: &[Revision]) -> WatchBatch {
+    fn batch_of(revisions: &[Revision]) -> WatchBatch {
         WatchBatch::Changes(revisions.iter().map(|revision| change(*revision, &["a"])).collect())
     }
 
     #[test]
     fn good_histories_pass() {
-        check(&[handed(&[2]), handed(&[4, 5])]).unwrap();
-        check(&[handed(&[2]), WatchBatch::Progress(3), handed(&[4])]).unwrap();
+        check(&[batch_of(&[2]), batch_of(&[4, 5])]).unwrap();
+        check(&[batch_of(&[2]), WatchBatch::Progress(3), batch_of(&[4])]).unwrap();
         check(&[WatchBatch::Compacted(3)]).unwrap();
     }
 
@@ -197,10 +199,10 @@ mod tests {
         let part = |key| WatchBatch::Part(change(2, &[key]));
         let request = WatchRequest::new(KeyRange::all());
         let mut check = WatchCheck::new(request, 1);
-        check.handed(&changes, &part("a"), -1).unwrap();
+        check.check_batch(&changes, &part("a"), -1).unwrap();
         check.resumed();
-        check.handed(&changes, &part("a"), -1).unwrap();
-        check.handed(&changes, &WatchBatch::Changes(vec![change(2, &["b"])]), -1).unwrap();
+        check.check_batch(&changes, &part("a"), -1).unwrap();
+        check.check_batch(&changes, &WatchBatch::Changes(vec![change(2, &["b"])]), -1).unwrap();
         assert_eq!(check.done(), 2);
     }
 
@@ -208,13 +210,13 @@ mod tests {
     fn bad_histories_are_found() {
         let torn = WatchBatch::Changes(vec![change(2, &["a", "b"])]);
         for bad in [
-            vec![handed(&[4])],
-            vec![handed(&[2, 2])],
-            vec![handed(&[2, 5])],
-            vec![handed(&[4, 2])],
+            vec![batch_of(&[4])],
+            vec![batch_of(&[2, 2])],
+            vec![batch_of(&[2, 5])],
+            vec![batch_of(&[4, 2])],
             vec![torn],
-            vec![handed(&[2]), WatchBatch::Progress(4)],
-            vec![handed(&[2, 4, 5, 6])],
+            vec![batch_of(&[2]), WatchBatch::Progress(4)],
+            vec![batch_of(&[2, 4, 5, 6])],
             vec![WatchBatch::Compacted(4)],
         ] {
             assert!(check(&bad).is_err(), "{bad:?}");

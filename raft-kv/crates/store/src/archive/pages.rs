@@ -79,24 +79,26 @@ impl PageReader {
         &mut self,
         Page { position, mut changes, next }: Page,
     ) -> Option<Vec<RecordChanges>> {
-        // The first value is the start key that this page was requested with. From here on,
-        // `self.request.from` is the start key of the next page, if there is one.
-        match (std::mem::replace(&mut self.request.from, next), self.all.take()) {
-            // A further page of all records.
-            (Some(_), Some(mut all)) => {
+        let continues_copy = self.request.from.is_some();
+        let has_next_page = next.is_some();
+        self.request.from = next;
+
+        match self.all.take() {
+            // This page continues a full copy.
+            Some(mut all) if continues_copy => {
                 all.writes.extend(changes.into_iter().flat_map(|part| part.writes));
                 self.all = Some(all);
             }
 
-            // The first of several pages of all records.
-            _ if self.request.from.is_some() => {
+            // This is the first of several pages of a full copy.
+            _ if has_next_page => {
                 self.all = changes.pop();
                 self.request.since = position.index;
                 self.attempts += 1;
             }
 
-            // The changes since the first page, which make the records consistent.
-            (_, Some(all)) => {
+            // These are the changes since the first page, which make the copy consistent.
+            Some(all) => {
                 let mut all = Records(all);
                 for changes in changes {
                     all.apply(changes);
@@ -104,8 +106,8 @@ impl PageReader {
                 return Some(vec![RecordChanges { position, ..all.0 }]);
             }
 
-            // The journal had all changes, or all records fit into one page.
-            (_, None) => return Some(changes),
+            // The journal had all changes, or the full copy fits into one page.
+            None => return Some(changes),
         }
         None
     }

@@ -48,6 +48,7 @@ struct PartialFile {
     path: PathBuf,
     partial: PathBuf,
     file: File,
+    overwrite: Overwrite,
 }
 
 impl SecretOutput {
@@ -58,7 +59,7 @@ impl SecretOutput {
             return check_standard_output().map(|()| Self::default());
         };
 
-        let file = PartialFile::create(path)?;
+        let file = PartialFile::create(path, overwrite)?;
         overwrite.check(path)?;
         Ok(Self(Some(file)))
     }
@@ -83,7 +84,7 @@ impl SecretOutput {
 }
 
 impl PartialFile {
-    fn create(path: &Path) -> Result<Self, Failure> {
+    fn create(path: &Path, overwrite: Overwrite) -> Result<Self, Failure> {
         let fail = |why: String| {
             let path = path.display();
             Failure::rejected(format!("rejected: cannot write to {path}: {why}"))
@@ -106,13 +107,19 @@ impl PartialFile {
         let _ = fs::remove_file(&partial);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial);
         let file = file.map_err(|error| fail(error.to_string()))?;
-        Ok(Self { path: path.to_owned(), partial, file })
+        Ok(Self { path: path.to_owned(), partial, file, overwrite })
     }
 
-    /// Writes the content durably, and replaces the file at the final name.
+    /// Writes the content durably, and gives the file its final name.
     fn finish(&self, secret: &str) -> io::Result<()> {
         (&self.file).write_all(format!("{secret}\n").as_bytes())?;
         self.file.sync_all()?;
+
+        // Another command may have saved its own secret here since this one began. Creating the file
+        // claims the name atomically, even on file systems without hard links.
+        if self.overwrite == Overwrite::Refuse {
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.path)?;
+        }
         fs::rename(&self.partial, &self.path)?;
 
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -179,6 +186,19 @@ mod tests {
             "old",
             "a process that had opened the old file"
         );
+    }
+
+    #[test]
+    fn a_secret_that_another_command_saves_in_the_meantime_is_not_replaced() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("token");
+
+        let output = SecretOutput::open(Some(&path), Overwrite::Refuse).unwrap();
+        fs::write(&path, "other").unwrap();
+
+        let failure = output.write("new").unwrap_err();
+        assert!(failure.message.contains("File exists"), "{failure}");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "other");
     }
 
     #[test]

@@ -143,7 +143,7 @@ pub fn task_rule(id: &str, why: impl Into<String>) -> Rejection {
 
 /// Checks whether a manager may change the desired state from `before` to `after`.
 pub fn desired(id: &str, before: TaskState, after: TaskState) -> Result<(), Rejection> {
-    if matches!(after, TaskState::Failed | TaskState::Rejected | TaskState::Orphaned) {
+    if !after.can_be_desired() {
         return Err(task_rule(id, "this can't be a desired state; choose a different state"));
     }
     if after < before {

@@ -220,6 +220,12 @@ impl TaskState {
         }
     }
 
+    /// Whether a manager may use this as a task's desired state. The other states only describe what
+    /// has happened to a task.
+    pub fn can_be_desired(self) -> bool {
+        !matches!(self, Self::Failed | Self::Rejected | Self::Orphaned)
+    }
+
     /// Whether the task has ended and will not run again.
     pub fn is_final(self) -> bool {
         self >= Self::Complete

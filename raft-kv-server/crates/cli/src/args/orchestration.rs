@@ -132,7 +132,7 @@ pub enum TaskCommand {
         /// ID of the task
         id: String,
         /// Desired state: `running`, `shutdown` or `remove`
-        #[arg(value_parser = parse_state)]
+        #[arg(value_parser = parse_desired_state)]
         state: TaskState,
     },
     /// Assign a task to a worker; a task is assigned only once
@@ -160,7 +160,7 @@ pub struct TaskFilterArgs {
     #[arg(long)]
     pub service: Option<String>,
     /// Desired state of the tasks
-    #[arg(long, value_name = "STATE", value_parser = parse_state)]
+    #[arg(long, value_name = "STATE", value_parser = parse_desired_state)]
     pub desired: Option<TaskState>,
     /// Label that the tasks must have
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_label)]
@@ -267,10 +267,12 @@ fn parse_label(given: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn parse_state(given: &str) -> Result<TaskState, String> {
-    let state = TaskState::ALL.into_iter().find(|state| state.as_str() == given);
-    let words = || TaskState::ALL.map(TaskState::as_str).join(", ");
-    state.ok_or_else(|| format!("expected one of {}", words()))
+fn parse_desired_state(given: &str) -> Result<TaskState, String> {
+    let states = || TaskState::ALL.into_iter().filter(|state| state.can_be_desired());
+    let names = || Vec::from_iter(states().map(TaskState::as_str)).join(", ");
+
+    let state = states().find(|state| state.as_str() == given);
+    state.ok_or_else(|| format!("expected one of {}", names()))
 }
 
 fn parse_cause(given: &str) -> Result<AlertKind, String> {

@@ -72,6 +72,13 @@ fn help_lists_all_exit_codes() {
 }
 
 #[test]
+fn only_states_that_can_be_desired_are_suggested() {
+    let line = ["raft-kv", "task", "desired", "web.1", "failed"].map(OsString::from);
+    let message = Cli::read(&line).unwrap_err().to_string();
+    assert!(message.contains("running, complete, shutdown, remove\n"), "{message}");
+}
+
+#[test]
 fn command_definitions_are_valid() {
     Cli::command().debug_assert();
 }

@@ -3,7 +3,7 @@
 
 use raft_kv_net::ClientCertificate;
 use raft_kv_types::error::{AuthRejection, Error};
-use raft_kv_types::{AuthChange, IssuedFor, RangeRequest, Role};
+use raft_kv_types::{AuthChange, IssuedFor, RangeRequest, Role, TrustChange};
 
 use super::support::{block_on, cluster, config, issued, new_client, until};
 use crate::auth::hash_password;
@@ -155,4 +155,20 @@ async fn a_secret_is_readable() -> bool {
 #[ignore = "slow"]
 fn only_managers_read_a_secret() {
     assert!(!block_on(a_secret_is_readable()));
+}
+
+/// Clients retry a request that fails as "busy", which would never help here.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_damaged_object_key_is_reported_as_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let service = nodes[0].service();
+
+    // A key that was sealed for another purpose fails authentication, as a damaged key does.
+    let key = service.member.keyring.seal("another purpose", &[7; 32]);
+    service.ca.propose_trust(TrustChange::ObjectKey { number: 0, key }).await.unwrap();
+
+    let error = nodes[0].client().seal_secret("db", "text".into()).await.unwrap_err();
+    assert!(error.to_string().contains("object key: it was modified"), "{error}");
 }

@@ -95,8 +95,14 @@ fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<Objec
     else {
         return Ok(None);
     };
-    // This member may still have to fetch the data key.
-    let key =
-        ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
+
+    // A retry helps only if this member has yet to fetch the data key. Any other failure to decrypt
+    // means that the object key is damaged.
+    let keyring = &ca.member.keyring;
+    if sealed.key().is_some_and(|data_key| !keyring.holds(data_key)) {
+        return Err(Error::NotDone(NotDone::Busy));
+    }
+
+    let key = keyring.open(OBJECT_KEY, sealed)?;
     Ok(ObjectCipher::new(number, &Zeroizing::new(key)))
 }

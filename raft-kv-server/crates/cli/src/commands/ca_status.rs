@@ -112,7 +112,7 @@ impl UnattendedNodes {
         }
 
         let mut text =
-            "These nodes are stopped, or do not renew their certificates automatically. "
+            "These nodes are unavailable, or do not renew their certificates automatically. "
                 .to_owned();
         text.push_str(if kind == RotationKind::StolenRoot {
             "They would lose their access\nat once, and each would have to be readmitted:\n"

@@ -57,10 +57,13 @@ fn heal(context: &mut FaultContext, index: usize) -> Result<(), String> {
 /// Lowers the limit, and requests a backup so that the member has to open files.
 fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> {
     allow_files(context, index, Some(1))?;
-    let (file, data) =
-        (context.cluster.dir().join("no-files.rkb"), &context.cluster.members()[index].data_dir);
-    let args = ["backup", "create", &file.display().to_string(), "--force"];
-    let asking = context.cluster.spawn_command(index, data, &args)?;
+
+    // Without `--endpoints`, the command would fail over to another member once this one stops.
+    let member = &context.cluster.members()[index];
+    let file = context.cluster.dir().join("no-files.rkb");
+    let file_name = file.display().to_string();
+    let args = ["backup", "create", &file_name, "--force", "--endpoints", &member.addr];
+    let asking = context.cluster.spawn_command(index, &member.data_dir, &args)?;
     std::thread::sleep(FELT);
     drop(asking);
 

@@ -116,8 +116,8 @@ impl WatchCheck {
         Ok(())
     }
 
-    /// Checks that a complete revision is the next one that this watcher must receive, and that it
-    /// contains exactly the expected events. Then advances `done` to that revision.
+    /// Checks that the watcher has received this revision in the right order, and that the revision
+    /// contains exactly the expected events. Then advances `done` to this revision.
     fn check_revision(
         &mut self,
         changes: &ChangeHistory,

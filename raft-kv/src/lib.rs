@@ -205,8 +205,8 @@ pub mod certificates {
     pub use raft_kv_remote::renewal::renew_once;
     pub use raft_kv_types::{
         AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode, CustomRoot,
-        DataKeyId, IssuedFor, KeyDigest, Purge, PurgeReport, Replacement, ReportedNode, RootDigest,
-        RotationPhase, Secret, SecretString, TokenRecord,
+        DataKeyId, EarlierCertificate, IssuedFor, KeyDigest, Purge, PurgeReport, Replacement,
+        ReportedNode, RootDigest, RotationPhase, Secret, SecretString, TokenRecord,
     };
 }
 

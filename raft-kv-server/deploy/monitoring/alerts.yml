@@ -223,9 +223,9 @@ groups:
         annotations:
           summary: A certificate expires soon.
           description: >-
-            A certificate of the cluster {{ $labels.job }} was not renewed in time. Its node loses its
-            access when it expires, and the whole cluster if it is that of the CA. `raft-kv alert ls`
-            shows which one it is.
+            A certificate of the cluster {{ $labels.job }} was not renewed in time, or its program has
+            not loaded the new one. The node loses its access when the certificate expires, and the whole
+            cluster does if it is the CA's certificate. `raft-kv alert ls` shows which one it is.
           runbook: docs/src/operate/troubleshooting.md#a-certificate-is-not-renewed
 
       - alert: RaftKvCaRotationUnfinished

@@ -33,6 +33,7 @@ mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site
 /usr/bin/raft-kv
 /usr/lib/systemd/system/raft-kv.service
 /usr/lib/systemd/system/raft-kv-archive.service
+/usr/lib/systemd/system/raft-kv-renew@.service
 /usr/share/bash-completion/completions/raft-kv
 /usr/share/doc/raft-kv
 /usr/share/fish/vendor_completions.d/raft-kv.fish

@@ -5,12 +5,15 @@
 //! stolen root key can create a certificate in a node's name, but only the node has the node's key.
 //! The role and the name are always taken from the node's record.
 
+use std::time::Instant;
+
 use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CertifiedNode, KeyDigest, TrustChange};
+use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, TrustChange};
 
 use super::issue::{Ca, CertificateSpec, IssuedCertificate};
 use crate::limits::MAX_NODE_ERROR_BYTES;
+use crate::member::clock::now_seconds;
 
 fn reject_certificate<T>(why: &str) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
@@ -33,6 +36,18 @@ impl Ca {
         }
 
         self.issue_request(&CertificateSpec::next_of(record, shown), request).await
+    }
+
+    /// Revokes the earlier certificates of the client `id`, which has authenticated with `key`.
+    pub(crate) async fn revoke_earlier_certificates(
+        &self,
+        id: NodeId,
+        key: KeyDigest,
+    ) -> Result<(), Error> {
+        // Like a renewal, this wakes the watches of all nodes, so it counts towards the same limit.
+        self.member.renewals.admit_renewal(id, Instant::now())?;
+        self.propose_trust(TrustChange::RevokeEarlier { id, key, now: now_seconds() }).await?;
+        Ok(())
     }
 
     /// Records in the Raft log why a node did not receive a new certificate. The same reason is not

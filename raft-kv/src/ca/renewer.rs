@@ -469,7 +469,7 @@ impl MemberRenewer {
     }
 
     /// Records in the log which nodes are using their newest certificates, so that their previous
-    /// certificates stop being accepted. This member includes itself, because it has stored its own
+    /// certificates can be retired. This member includes itself, because it has stored its own
     /// certificate.
     async fn confirm_new_keys(&self) -> Result<(), Error> {
         let trust = &self.ca.member.trust;

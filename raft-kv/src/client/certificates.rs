@@ -159,6 +159,20 @@ impl Client {
         self.change(CaRequest::NodeReadmit(id)).await
     }
 
+    /// Revokes all certificates of this client except the one that it is connected with, which must
+    /// be its newest. Members close the connections that use a revoked certificate.
+    ///
+    /// A renewal alone does not do this, because many programs load their certificate only at
+    /// startup.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::CertificateRejected`] if the client has a newer certificate, and
+    /// [`Rejection::NotAllowed`] if the caller is a member. The [common errors](Self#errors) for
+    /// writes also apply. If cancelled, it may still take effect.
+    pub async fn revoke_earlier_certificates(&self) -> Result<Header, Error> {
+        self.change(CaRequest::RevokeEarlier).await
+    }
+
     async fn change(&self, request: CaRequest) -> Result<Header, Error> {
         Ok(content_of::<()>(self.call(Request::Trust(request)).await)?.0)
     }

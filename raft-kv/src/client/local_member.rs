@@ -9,7 +9,7 @@ use raft_kv_store::read;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
-use raft_kv_types::{AlarmKind, Alert, Caller, Leadership, NodeId};
+use raft_kv_types::{AlarmKind, Alert, Caller, KeyDigest, Leadership, NodeId};
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
@@ -211,6 +211,11 @@ impl LocalMember {
     /// The failing background tasks of another member.
     pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
         self.here.service()?.member.failures_of(id).await
+    }
+
+    /// The keys of the earlier certificates that clients are using on the member `id`.
+    pub(crate) async fn earlier_keys_in_use_on(&self, id: NodeId) -> Result<Vec<KeyDigest>, Error> {
+        self.here.service()?.member.earlier_keys_in_use_on(id).await
     }
 
     /// Whether the certificate of `node` has been revoked, according to this member's own state.

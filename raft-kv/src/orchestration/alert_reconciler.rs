@@ -8,7 +8,7 @@
 //! keeps its alerts in memory, and clients request them from the leader. It also keeps alerts in
 //! memory if the store rejects them, for example because the quota has been reached.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
@@ -18,11 +18,11 @@ use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Worke
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
 use crate::backups::BackupStatus;
-use crate::certificates::CaStatus;
+use crate::certificates::{CaStatus, CertifiedNode, KeyDigest};
 use crate::cluster::Member;
 use crate::limits::{
-    DUPLICATE_ALERT_LIFETIME, MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS,
-    MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
+    DUPLICATE_ALERT_LIFETIME, MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_EARLIER_CERTIFICATES,
+    MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
 use crate::member::health::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
@@ -53,6 +53,8 @@ const KINDS: [AlertKind; 18] = [
 /// A follower counts as down only if it is inactive in two samples that are this far apart. One
 /// sample is not enough, because Raft periodically resets the activity flags.
 const ACTIVITY_SAMPLE_GAP: Duration = Duration::from_millis(500);
+/// An alert about a certificate is raised in the last fifth of its lifetime.
+const NOTICE_DIVISOR: u32 = 5;
 /// How long before the CA expires an alert is raised. The notice is long because an operator must
 /// replace the CA manually, and every node then needs a new certificate.
 const CA_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -168,7 +170,9 @@ impl AlertReconciler {
         active.extend(overdue_backup(&info.backups, SystemTime::now()));
 
         let status = self.leader.ca_status().await?;
-        active.extend(expiring_certificates(&status));
+        let responding = up.iter().map(|follower| follower.member).chain([info.member]);
+        let in_use = self.earlier_keys_in_use(responding).await;
+        active.extend(expiring_certificates(&status, &in_use));
         active.extend(expiring_ca(&status));
 
         if status.is_backup_outdated() {
@@ -183,6 +187,16 @@ impl AlertReconciler {
             active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
         }
         Ok(active)
+    }
+
+    /// Asks `members` which earlier certificates their clients are using. A member that does not
+    /// respond is skipped, because another alert reports that.
+    async fn earlier_keys_in_use(
+        &self,
+        members: impl Iterator<Item = NodeId>,
+    ) -> BTreeSet<KeyDigest> {
+        let responses = join_all(members.map(|id| self.leader.earlier_keys_in_use_on(id))).await;
+        responses.into_iter().flatten().flatten().collect()
     }
 
     fn controller_alerts(&self) -> Result<ActiveAlerts, Error> {
@@ -441,26 +455,62 @@ fn overdue_backup(
     backups.is_overdue(now).then(|| ((AlertKind::BackupOverdue, "cluster".to_owned()), text))
 }
 
-/// Returns alerts for certificates that have less than a fifth of their validity left, and so
-/// should already have been renewed. An expired certificate matters only for a member, because any
-/// other node may no longer exist.
-fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
+/// Returns alerts for the nodes whose certificates will soon stop working. `in_use` contains the
+/// keys of the earlier certificates that clients are still using.
+fn expiring_certificates(status: &CaStatus, in_use: &BTreeSet<KeyDigest>) -> ActiveAlerts {
     let ending = status.nodes.iter().filter_map(|node| {
-        let expires = node.expires?;
-        let left = expires.duration_since(status.now).unwrap_or_default();
-        let valid = expires.duration_since(node.issued).unwrap_or_default();
-        let is_due = left < valid / 5 && (!left.is_zero() || node.role.is_member());
-
-        let role = node.role;
-        let name = named(&node.name, node.id);
-        let hours = left.as_secs() / 3600;
         let text =
-            format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
-        is_due.then(|| (node.id.to_string(), text))
+            missed_renewal(node, status.now).or_else(|| missed_reload(node, in_use, status.now))?;
+        Some((node.id.to_string(), text))
     });
 
-    let see = "certificates expire soon; `raft-kv node ls` lists them";
+    let see = "certificates expire soon, or were renewed but not reloaded; `raft-kv node ls` lists \
+               all nodes";
     combine(AlertKind::CertificateExpires, ending.collect(), "certificates", see)
+}
+
+/// Describes the node's newest certificate if it should already have been renewed. An expired
+/// certificate matters only for a member, because any other node may no longer exist.
+fn missed_renewal(node: &CertifiedNode, now: SystemTime) -> Option<String> {
+    let expires = node.expires?;
+    if expires <= now && !node.role.is_member() {
+        return None;
+    }
+
+    let hours = hours_left_near_end(node.issued, expires, now)?;
+    let (role, name) = (node.role, named(&node.name, node.id));
+    Some(format!("the certificate of {role} {name} expires in {hours} h and was not renewed"))
+}
+
+/// Describes an earlier certificate that the client is still using, if it is about to expire or to
+/// drop out of the client's record.
+fn missed_reload(
+    node: &CertifiedNode,
+    in_use: &BTreeSet<KeyDigest>,
+    now: SystemTime,
+) -> Option<String> {
+    let (position, oldest_in_use) =
+        node.earlier.iter().enumerate().rfind(|(_, earlier)| in_use.contains(&earlier.key))?;
+    let renewals_left = MAX_EARLIER_CERTIFICATES.saturating_sub(position);
+
+    let end = match hours_left_near_end(oldest_in_use.issued, oldest_in_use.expires, now) {
+        Some(hours) => format!("expires in {hours} h"),
+        None if renewals_left <= MAX_EARLIER_CERTIFICATES / NOTICE_DIVISOR as usize => {
+            format!("will be revoked after {renewals_left} more renewals")
+        }
+        None => return None,
+    };
+    Some(format!(
+        "client {} still uses an earlier certificate, which {end}; reload or restart the program",
+        named(&node.name, node.id)
+    ))
+}
+
+/// The whole hours until a certificate expires, if it is in the last part of its lifetime.
+fn hours_left_near_end(issued: SystemTime, expires: SystemTime, now: SystemTime) -> Option<u64> {
+    let left = expires.duration_since(now).unwrap_or_default();
+    let lifetime = expires.duration_since(issued).unwrap_or_default();
+    (left < lifetime / NOTICE_DIVISOR).then_some(left.as_secs() / 3600)
 }
 
 /// Returns an alert if the CA expires soon. Renewals do not help then, because no certificate
@@ -482,7 +532,7 @@ mod tests {
 
     use super::*;
     use crate::Rejection;
-    use crate::certificates::{CertifiedNode, RootDigest};
+    use crate::certificates::{EarlierCertificate, RootDigest};
     use crate::tests::support::{cluster, shut_down};
 
     #[tokio::test]
@@ -542,7 +592,7 @@ mod tests {
             let status =
                 CaStatus { nodes: vec![node], now: from_seconds(now), ..Default::default() };
             assert_eq!(
-                expiring_certificates(&status).len(),
+                expiring_certificates(&status, &BTreeSet::new()).len(),
                 usize::from(expect),
                 "{role} at {now}"
             );
@@ -551,6 +601,34 @@ mod tests {
         check(Role::Worker, 801, true);
         check(Role::Worker, 1001, false);
         check(Role::Manager, 1001, true);
+    }
+
+    #[test]
+    fn alert_covers_an_earlier_certificate_only_while_it_is_in_use() {
+        let earlier = |number| EarlierCertificate {
+            key: KeyDigest([number; 32]),
+            issuer: RootDigest::default(),
+            issued: from_seconds(0),
+            expires: from_seconds(1000),
+        };
+        let mut node = CertifiedNode::new(NodeId(1), Role::Client, "one", RootDigest::default());
+        node.earlier = (0..MAX_EARLIER_CERTIFICATES as u8).map(earlier).collect();
+
+        let check = |now, in_use: &[u8], expected: Option<&str>| {
+            let nodes = vec![node.clone()];
+            let status = CaStatus { nodes, now: from_seconds(now), ..Default::default() };
+            let in_use = in_use.iter().map(|number| earlier(*number).key).collect();
+            let text = expiring_certificates(&status, &in_use).into_values().next();
+            match (&text, expected) {
+                (Some(text), Some(expected)) => assert!(text.contains(expected), "{text}"),
+                _ => assert_eq!(text.as_deref(), expected),
+            }
+        };
+        check(799, &[0], None);
+        check(801, &[0], Some("expires in 0 h"));
+        check(801, &[], None);
+        check(1, &[12], None);
+        check(1, &[0, 13], Some("will be revoked after 3 more renewals"));
     }
 
     #[test]

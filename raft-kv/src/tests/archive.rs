@@ -310,13 +310,13 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     assert!(made.kept_revocations.is_empty());
 }
 
-/// Renews a client's certificate, and uses the new one.
+/// Renews a client's certificate, and uses the new certificate to revoke the old one.
 async fn renewed(node: &Node, old: &Credentials) -> Credentials {
     let files = tempfile::tempdir().unwrap();
     crate::certificates::write_credentials(files.path(), old).unwrap();
     crate::certificates::renew_once(&[node.addr().to_owned()], files.path()).await.unwrap();
     let new = crate::certificates::read_credentials_in(files.path()).unwrap();
-    assert!(admits(node, &new).await);
+    connect(node, &new).await.unwrap().revoke_earlier_certificates().await.unwrap();
     new
 }
 

@@ -13,7 +13,7 @@ use super::support::{
 };
 use crate::backups::{BackupKey, RestorePlan, restore_backup};
 use crate::certificates::{
-    IssuedFor, NodeKey, read_credentials_in, readmit_in, renew_once, write_credentials,
+    IssuedFor, NodeKey, Purge, read_credentials_in, readmit_in, renew_once, write_credentials,
 };
 use crate::config::Overrides;
 use crate::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss};
@@ -250,4 +250,33 @@ async fn a_renewal_can_be_repeated_after_a_lost_response() {
     renew_once(&addresses(&nodes), &files).await.unwrap();
     assert_eq!(read_credentials_in(&files).unwrap().key, key.der());
     assert!(!files.join("next-key.pem").exists());
+}
+
+/// A program loads its files once, while another process keeps renewing them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_loaded_certificate_outlives_renewals_and_rotations_but_not_a_purge() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (own, endpoints) = (nodes[0].client(), addresses(&nodes));
+    let files = client(&nodes[0], dir.path(), "program").await;
+    let loaded = read_credentials_in(&files).unwrap();
+    let works = async || Client::connect(&endpoints, loaded.clone()).await?.put("k", "v").await;
+
+    renew_once(&endpoints, &files).await.unwrap();
+    let _renewer = Client::connect_renewing(&endpoints, &files).await.unwrap();
+    // The second rotation forgets the first root unless a certificate from it is still accepted.
+    for _ in 0..2 {
+        rotated(&own, 60, false).await;
+    }
+    works().await.unwrap();
+
+    own.purge(Purge::default().keep(vec![loaded.identity().unwrap().node.to_string()]))
+        .await
+        .unwrap();
+    let status = own.ca_status().await.unwrap();
+    let record = status.nodes.iter().find(|node| node.name == "program").unwrap();
+    let loaded_key = raft_kv_pki::key_digest_of(&loaded.chain[0]).unwrap();
+    assert!(!record.accepts_key(&loaded_key, status.now));
+    shut_down(nodes).await;
 }

@@ -120,6 +120,7 @@ fn lasting_requests() -> Vec<Request> {
             uses: 0,
         }),
         Request::Trust(CaRequest::NodeReadmit(NodeId(1))),
+        Request::MemberAdd { addr: "192.0.2.1:2380".into(), is_learner: true },
     ]
 }
 
@@ -168,21 +169,24 @@ async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn replaced_certificate_is_rejected_after_a_while() {
+async fn a_clients_earlier_certificate_works_until_it_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
     let old = recorded_credentials(&node, Role::Client, "tool").await;
     let new = renew_client(&node, &old).await;
-    // The response may have been lost: the old certificate is valid until the new one was used.
     assert_eq!(record(&node, id_of(&old)).replaced, None);
-    let open = dial(&node, &old, ConnectionPurpose::Client).await.unwrap();
-    // Its first use was ten minutes ago.
+
+    // The new certificate was first used ten minutes ago.
     let nodes = vec![(id_of(&new), pki::key_digest_of(&new.chain[0]).unwrap())];
     let used = TrustChange::Confirmed { nodes, now: now_seconds() - 600 };
     node.service().ca.propose_trust(used).await.unwrap();
+    let open = dial(&node, &old, ConnectionPurpose::Client).await.unwrap();
+
+    let revoked_by_old = connect(&node, &old).await.unwrap().revoke_earlier_certificates().await;
+    assert_rejected(revoked_by_old, "newest certificate");
+    connect(&node, &new).await.unwrap().revoke_earlier_certificates().await.unwrap();
     assert_closes(&open).await;
     assert_rejected(dial(&node, &old, ConnectionPurpose::Client).await, "newer certificate");
-    dial(&node, &new, ConnectionPurpose::Client).await.unwrap();
 
     // Members notice the first use by themselves.
     let newest = renew_client(&node, &new).await;

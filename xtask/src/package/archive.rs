@@ -13,6 +13,7 @@ const FILES: &[(&str, &str)] = &[
     ("raft-kv", "usr/bin/raft-kv"),
     ("raft-kv.service", "usr/lib/systemd/system/raft-kv.service"),
     ("raft-kv-archive.service", "usr/lib/systemd/system/raft-kv-archive.service"),
+    ("raft-kv-renew@.service", "usr/lib/systemd/system/raft-kv-renew@.service"),
     ("raft-kv.toml", "usr/share/raft-kv/raft-kv.toml"),
     ("LICENSE", "usr/share/doc/raft-kv/copyright"),
     ("THIRD-PARTY-LICENSES", "usr/share/doc/raft-kv/THIRD-PARTY-LICENSES"),
@@ -53,6 +54,7 @@ pub fn collect(
         "raft-kv-server/deploy/monitoring",
         "raft-kv-server/deploy/packaging/raft-kv.service",
         "raft-kv-server/deploy/packaging/raft-kv-archive.service",
+        "raft-kv-server/deploy/packaging/raft-kv-renew@.service",
         "raft-kv-server/deploy/packaging/raft-kv.toml",
     ] {
         copy(&release.workspace.root.join(source), &dir)?;

@@ -26,7 +26,7 @@ pub enum Kind {
     Stopped,
     /// A key, lease or other object does not exist; nothing was changed.
     NotFound,
-    /// The command succeeded for only some of its targets. The message names the others.
+    /// The command succeeded only in part. The message says what was not done.
     Incomplete,
 }
 

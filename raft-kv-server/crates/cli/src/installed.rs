@@ -49,11 +49,11 @@ fn is_same_dir(one: &Path, other: &Path) -> bool {
     resolve(one) == resolve(other)
 }
 
-/// Refuses to write as root into a data directory that belongs to another user. Only root could
-/// read the new files, so the service would no longer start.
-pub fn reject_root_in(data_dir: &Path) -> Result<(), Failure> {
+/// Refuses to write as root into a directory that belongs to another user. Only root could read the
+/// new files, so that user's service would no longer start.
+pub fn reject_root_in(dir: &Path) -> Result<(), Failure> {
     // Other errors of the directory are reported when it is opened.
-    let owner = data_dir.metadata().map_or(0, |found| found.uid());
+    let owner = dir.metadata().map_or(0, |found| found.uid());
     if owner == 0 || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -62,7 +62,7 @@ pub fn reject_root_in(data_dir: &Path) -> Result<(), Failure> {
     Err(Failure::rejected(format!(
         "rejected: {} belongs to the user {user}, who could not read files that root writes there; \
          run this command with `sudo -u {user}`",
-        data_dir.display()
+        dir.display()
     )))
 }
 

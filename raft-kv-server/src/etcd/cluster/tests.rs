@@ -1,6 +1,7 @@
 //! Calls the service of a real member in this process, without a socket.
 
 use raft_kv::cluster::RaftRole;
+use raft_kv::serving::ClientCertificate;
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, by_member, etcd_error, rejection};
@@ -46,11 +47,13 @@ async fn errors_equal_those_of_etcd() {
         let update = MemberUpdateRequest { id: me, peer_ur_ls };
         assert_eq!(rejection(cluster.member_update(by_member(&one.etcd, update)).await), bad);
     }
+
+    // Only the key in the member's record may add members.
+    let own_certificate =
+        ClientCertificate::from_leaf(&one.node.trust().credentials().chain[0]).unwrap();
     let add = |url: &str, is_learner| {
-        cluster.member_add(by_member(
-            &one.etcd,
-            MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner },
-        ))
+        let request = MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner };
+        cluster.member_add(by(&own_certificate, request))
     };
     for (url, is_learner) in [("https://127.0.0.1:1", true), ("https://127.0.0.1:2", false)] {
         let added = add(url, is_learner).await.unwrap().into_inner().member.unwrap();

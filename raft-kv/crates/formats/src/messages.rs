@@ -131,7 +131,7 @@ mod tests {
         requests.retain(|request| matches!(request, Request::Trust(_)));
         let mut trust = tags(1, &requests);
         trust.sort_unstable();
-        assert_eq!(trust, Vec::from_iter((1..=10).chain(12..=16).chain(30..=36)));
+        assert_eq!(trust, Vec::from_iter((1..=10).chain(12..=18).chain(30..=36)));
     }
 
     /// Other tests send the samples, so a new request is tested as soon as it is added there.

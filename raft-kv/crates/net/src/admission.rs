@@ -152,6 +152,9 @@ impl LiveTrust {
         };
 
         if record.accepts_key(&peer.key, now) || may_be_renewed() {
+            if record.earlier_certificate(&peer.key).is_some() {
+                self.earlier_keys.note_use(peer.key, Instant::now());
+            }
             Ok(())
         } else if record.previous_key == Some(peer.key) {
             Err(Denial::ReplacedKey)
@@ -187,8 +190,8 @@ impl LiveTrust {
                  a newer certificate, or {me} is out of date; in that case, {advice}"
             ),
             Denial::UnknownKey | Denial::ReplacedKey => {
-                "this node has a newer certificate, or the cluster did not issue this one; use \
-                 the newest certificate, or get a new one with `raft-kv cert issue` or a token"
+                "this node has a newer certificate and this one was retired, or the cluster did not \
+                 issue it; use the newest one, or get a new one with `raft-kv cert issue` or a token"
                     .to_owned()
             }
         };

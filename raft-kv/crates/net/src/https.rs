@@ -28,6 +28,7 @@ use crate::access::Access;
 use crate::admission::{Denial, PeerLeaf};
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
+use crate::earlier_keys::EARLIER_KEY_CHECK_INTERVAL;
 use crate::etcd_client_tls::unusable_leaf;
 use crate::handshakes::source_of;
 use crate::limits::REPLACED_CERTIFICATE_GRACE;
@@ -78,7 +79,7 @@ impl HttpsPeer {
 
 /// Value of [`HandshakeError::reason`] if the certificate chain ends in a root that is not trusted.
 pub const UNKNOWN_ROOT: &str = "unknown_root";
-/// Value of [`HandshakeError::reason`] if the certificate is not the newest one of its node.
+/// Value of [`HandshakeError::reason`] if the node's record does not accept the certificate's key.
 pub const REPLACED: &str = "replaced";
 
 /// Why a TLS handshake failed.
@@ -236,19 +237,23 @@ impl LiveTrust {
         Ok(())
     }
 
-    /// Returns the time by which `peer` must be checked again: when its certificate expires or, if
-    /// the certificate has been replaced, when the grace period is over.
+    /// Returns the time by which `peer` must be checked again. This is when its certificate expires,
+    /// or sooner if the certificate has been renewed.
     pub fn check_again_at(&self, peer: &HttpsPeer) -> SystemTime {
         if peer.is_of_client_ca() {
             return peer.expires;
         }
+        let Some(record) = self.record(peer.identity().node) else { return peer.expires };
 
-        let record = self
-            .record(peer.identity().node)
-            .filter(|record| record.previous_key == Some(peer.key));
-        let grace_end =
-            record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
-        grace_end.map_or(peer.expires, |grace_end| grace_end.min(peer.expires))
+        let sooner = if record.earlier_certificate(&peer.key).is_some() {
+            // The check notes that the certificate is still in use.
+            Some(SystemTime::now() + EARLIER_KEY_CHECK_INTERVAL)
+        } else if record.previous_key == Some(peer.key) {
+            record.replaced.and_then(|replaced| replaced.checked_add(REPLACED_CERTIFICATE_GRACE))
+        } else {
+            None
+        };
+        sooner.map_or(peer.expires, |sooner| sooner.min(peer.expires))
     }
 
     /// Whether `peer` would be admitted at time `now`. Call this for open connections whenever

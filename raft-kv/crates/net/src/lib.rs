@@ -39,6 +39,7 @@ mod client_policy;
 mod congestion;
 mod connections;
 mod dial;
+mod earlier_keys;
 mod endpoint;
 mod etcd_client_tls;
 mod failure_limiter;

@@ -9,7 +9,7 @@
 //! - The certificate is *verified* once a member has seen it in a handshake. A root rotation waits
 //!   for this.
 //! - Its key is *confirmed* once the log records that the key is in use. The node's previous key
-//!   then expires.
+//!   can then no longer renew the certificate.
 //!
 //! The rules that admit a peer are in `admission.rs`.
 
@@ -29,6 +29,7 @@ use rustls::sign::CertifiedKey;
 use tokio::sync::{Notify, watch};
 
 use crate::access::Access;
+use crate::earlier_keys::EarlierKeys;
 use crate::etcd_client_tls::EtcdClientTls;
 use crate::tls_credentials::TlsCredentials;
 
@@ -77,6 +78,7 @@ pub struct LiveTrust {
     seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
     /// Nodes that have used the key of their newest certificate for the first time.
     new_keys: Arc<Mutex<BTreeSet<(NodeId, KeyDigest)>>>,
+    pub(crate) earlier_keys: Arc<EarlierKeys>,
     pub(crate) unknown_managers: Arc<UnknownManagers>,
     changes: watch::Sender<u64>,
 }
@@ -124,6 +126,7 @@ impl LiveTrust {
             stolen_cross: Arc::default(),
             seen: Arc::default(),
             new_keys: Arc::default(),
+            earlier_keys: Arc::default(),
             unknown_managers: Arc::default(),
             changes: watch::Sender::new(0),
         })
@@ -298,6 +301,12 @@ impl LiveTrust {
     /// Returns the keys that nodes have used for the first time since the last call.
     pub fn take_new_keys(&self) -> BTreeSet<(NodeId, KeyDigest)> {
         std::mem::take(&mut self.new_keys.lock())
+    }
+
+    /// Returns the keys of the [earlier certificates](CertifiedNode::earlier) with which clients
+    /// have been connected to this member within the last minute.
+    pub fn earlier_keys_in_use(&self) -> Vec<KeyDigest> {
+        self.earlier_keys.in_use(tokio::time::Instant::now())
     }
 
     /// Returns the certificates verified since the last call. Processes of the same node may use

@@ -48,9 +48,12 @@ pub const MAX_ADDR_BYTES: usize = 256;
 /// How far the clocks of two machines may differ. Certificates are valid from this long before they
 /// are issued.
 pub const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(48 * 3600);
-/// How long a node may still use its previous certificate after the cluster first sees its new
-/// certificate. After that, connections that use the previous certificate are closed.
+/// How long a member or worker may still use its previous certificate after the cluster first sees
+/// its new certificate. After that, connections that use the previous certificate are closed.
 pub const REPLACED_CERTIFICATE_GRACE: Duration = Duration::from_secs(2 * 60);
+/// Maximum number of a client's earlier certificates that are accepted besides its newest
+/// certificate. A renewal beyond this limit revokes the oldest certificate.
+pub const MAX_EARLIER_CERTIFICATES: usize = 16;
 /// How long a connection stays open after the root CA of its certificate is no longer trusted. This
 /// gives a node that already has a newer certificate time to reconnect.
 pub const DISTRUST_GRACE_PERIOD: Duration = Duration::from_millis(400);

@@ -254,8 +254,7 @@ pub struct TrustState {
     /// paired with the time by which all of its certificates will have expired.
     pub revoked_keys: Vec<(KeyDigest, i64)>,
     /// Replaced roots, newest first, without their keys. These roots are no longer trusted: a
-    /// certificate that one of them issued is accepted only as long as it is its node's newest
-    /// certificate.
+    /// certificate that one of them issued is accepted only if its key is in its node's record.
     pub replaced: Vec<CertificateAuthority>,
     /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data
     /// key.
@@ -359,6 +358,20 @@ impl IssuedFor {
     }
 }
 
+/// A client's certificate that has been renewed, but is still accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EarlierCertificate {
+    /// The public key of the certificate.
+    pub key: KeyDigest,
+    /// The root that issued the certificate.
+    pub issuer: RootDigest,
+    /// When the certificate was issued.
+    pub issued: SystemTime,
+    /// When the certificate expires.
+    pub expires: SystemTime,
+}
+wire_struct!(EarlierCertificate { key, issuer, issued as seconds, expires as seconds });
+
 /// A node that has a certificate from the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertifiedNode {
@@ -379,6 +392,11 @@ pub struct CertifiedNode {
     /// When the newest certificate was first seen in use. Until then, the node may not have
     /// received that certificate, and may still be using the previous one.
     pub replaced: Option<SystemTime>,
+    /// A client's earlier certificates, newest first. They are accepted until they expire, because
+    /// many programs load their certificate only at startup, but they cannot be renewed. The list
+    /// has at most [`MAX_EARLIER_CERTIFICATES`](crate::limits::MAX_EARLIER_CERTIFICATES) entries,
+    /// and is empty for members and workers.
+    pub earlier: Vec<EarlierCertificate>,
     /// The serial number of its newest certificate.
     pub serial: Bytes,
     /// When the node received its first certificate, or last changed its role or name, by the
@@ -421,6 +439,7 @@ wire_struct!(CertifiedNode {
     key,
     previous_key,
     replaced as seconds_or_zero,
+    earlier,
     serial,
     enrolled as millis,
     renewed_by,
@@ -555,8 +574,8 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Records a certificate that is about to be issued to a new or a known node. `enrolled`,
-    /// `renewed_by`, `verified`, `error` and `readmit` of the record are ignored.
+    /// Records a certificate that is about to be issued to a new or a known node. `earlier`,
+    /// `enrolled`, `renewed_by`, `verified`, `error` and `readmit` of the record are ignored.
     Issue {
         /// The new record of the node.
         node: Box<CertifiedNode>,
@@ -571,11 +590,21 @@ pub enum TrustChange {
         /// refers to the node's newest certificate.
         nodes: Vec<(NodeId, Bytes)>,
     },
-    /// Records that listeners saw these nodes use the keys of their newest certificates. Their
-    /// previous certificates are then accepted for a short time only.
+    /// Records that listeners saw these nodes use the keys of their newest certificates. The
+    /// previous certificate of a member or worker is then accepted for a short time only.
     Confirmed {
         /// The nodes and their keys. An entry is ignored unless it refers to the node's newest key.
         nodes: Vec<(NodeId, KeyDigest)>,
+        /// The time at the proposer.
+        now: i64,
+    },
+    /// Revokes all certificates of a client except its newest.
+    RevokeEarlier {
+        /// The client.
+        id: NodeId,
+        /// The key with which the client has authenticated. The change is rejected unless this is
+        /// the key of the client's newest certificate.
+        key: KeyDigest,
         /// The time at the proposer.
         now: i64,
     },
@@ -712,6 +741,7 @@ wire_enum!(TrustChange {
     14 => RemoveExpired { now },
     15 => VerifiedCertificates { nodes },
     16 => Confirmed { nodes, now },
+    17 => RevokeEarlier { id, key, now },
     30 => KeyNext { id, now },
     31 => KeyStored { id, node },
     32 => KeyActivate { id, token_key },
@@ -806,6 +836,12 @@ pub enum CaRequest {
         /// The certificate signing request, in DER form. Only its public key is used.
         request: Bytes,
     },
+    /// Revokes the earlier certificates of a client, which authenticates with its newest
+    /// certificate.
+    RevokeEarlier,
+    /// Returns the keys of the earlier certificates that clients are using on the responding
+    /// member. Only for members.
+    EarlierKeysInUse,
     /// Streams changes to the trusted roots. Each response has the same form as the response to
     /// `Renew`, but contains no certificate chain.
     Watch,
@@ -849,6 +885,8 @@ wire_enum!(CaRequest {
     14 => Watch,
     15 => FindMember(id),
     16 => TokenAdd(text),
+    17 => RevokeEarlier,
+    18 => EarlierKeysInUse,
     30 => AutolockStatus,
     31 => Autolock(on),
     32 => UnlockKey,
@@ -888,6 +926,8 @@ pub enum CaResponse {
     /// The record of the requested node and the public key of its newest certificate, if it is a
     /// member.
     Member(Option<(MemberRecord, KeyDigest)>),
+    /// The keys of the earlier certificates that are in use.
+    EarlierKeysInUse(Vec<KeyDigest>),
     /// The state of autolock.
     Lock(AutolockStatus),
     /// The data keys.
@@ -898,6 +938,7 @@ pub enum CaResponse {
 wire_enum!(CaResponse {
     1 => Status(status), 2 => Tokens(tokens), 3 => Token { id, text },
     4 => Certificate { chain, roots, issuing }, 5 => Done, 6 => Member(record),
+    7 => EarlierKeysInUse(keys),
     30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
 
@@ -1024,6 +1065,7 @@ impl CertifiedNode {
             key: KeyDigest::default(),
             previous_key: None,
             replaced: None,
+            earlier: Vec::new(),
             serial: Bytes::new(),
             enrolled: SystemTime::UNIX_EPOCH,
             renewed_by: Vec::new(),
@@ -1038,16 +1080,31 @@ impl CertifiedNode {
         }
     }
 
-    /// Whether the node may connect at `now` with a certificate for `key`. The newest key is always
-    /// accepted. The previous key is accepted until shortly after the newest key was first used.
+    /// Whether the node may connect at `now` with a certificate for `key`.
+    ///
+    /// The newest key is always accepted, and so is the previous key until the newest key has been
+    /// used. After that, a client may use its [earlier certificates](Self::earlier), whereas members
+    /// and workers have a short grace period in which to reconnect.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
+        if self.uses_key(key) {
+            return true;
+        }
+        if self.role == Role::Client {
+            return self.earlier_certificate(key).is_some_and(|earlier| now <= earlier.expires);
+        }
+
         // If the recorded time is in the future, a clock was wrong. Measuring the distance in both
         // directions keeps that from extending the grace period indefinitely.
         let distance =
             |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
         let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE;
-        self.key == *key || self.previous_key == Some(*key) && self.replaced.is_none_or(recently)
+        self.previous_key == Some(*key) && self.replaced.is_some_and(recently)
+    }
+
+    /// The client's earlier certificate for `key`, if the record lists it.
+    pub fn earlier_certificate(&self, key: &KeyDigest) -> Option<&EarlierCertificate> {
+        self.earlier.iter().find(|earlier| earlier.key == *key)
     }
 
     /// Whether a caller that owns the key `shown`, and requests a certificate for the key
@@ -1094,8 +1151,8 @@ impl CertifiedNode {
         is_accepted(self.issuer) && is_accepted(self.root_in_use())
     }
 
-    /// Whether a use of `key` must be recorded, because other keys then stop being accepted: the
-    /// previous key, or keys that the node may have received after a backup.
+    /// Whether a use of `key` must be recorded, because other keys then lose rights: the previous
+    /// key, or keys that the node may have received after a backup.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
         self.key == *key && (self.is_unconfirmed() || self.is_restored)

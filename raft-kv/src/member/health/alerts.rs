@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use raft_kv_formats::info::{BackgroundFailure, LeaderReport};
-use raft_kv_formats::messages::{Call, call};
+use raft_kv_formats::messages::{Call, Response, call};
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{Alert, AlertKind, NodeId};
+use raft_kv_types::{Alert, AlertKind, CaRequest, CaResponse, KeyDigest, NodeId};
 
 use crate::member::context::MemberContext;
-use raft_kv_remote::outgoing::send_request;
+use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// The name of the background task that raises alerts.
 pub(crate) const ALERTS_TASK: &str = "alerts";
@@ -67,6 +67,17 @@ impl MemberContext {
     /// The failing background tasks of another member.
     pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
         Ok(self.ask_member(id, call::Info, TIMEOUT).await?.background_failures)
+    }
+
+    /// The keys of the earlier certificates that clients are using on the member `id`.
+    pub(crate) async fn earlier_keys_in_use_on(&self, id: NodeId) -> Result<Vec<KeyDigest>, Error> {
+        if id == self.me {
+            return Ok(self.trust.earlier_keys_in_use());
+        }
+        match self.ask_member(id, call::Trust(CaRequest::EarlierKeysInUse), TIMEOUT).await? {
+            CaResponse::EarlierKeysInUse(keys) => Ok(keys),
+            other => Err(unexpected(&Response::Trust(other))),
+        }
     }
 
     pub(crate) async fn ask_member<C: Call>(

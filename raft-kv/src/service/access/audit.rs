@@ -436,6 +436,8 @@ impl AuditLog {
             CaRequest::NodeRemove(id) => ("node-rm", node(id)),
             CaRequest::NodeReadmit(id) => ("node-readmit", node(id)),
             CaRequest::Renew { .. } => ("cert-renew", none()),
+            CaRequest::RevokeEarlier => ("cert-revoke-old", none()),
+            CaRequest::EarlierKeysInUse => ("cert-in-use", none()),
             CaRequest::Watch => ("ca-watch", none()),
             CaRequest::FindMember(id) => ("member-find", node(id)),
             CaRequest::AutolockStatus => ("autolock-status", none()),

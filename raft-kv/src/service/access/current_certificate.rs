@@ -1,8 +1,8 @@
 //! Requires a node's current certificate for any request that grants trust.
 //!
-//! A replaced certificate is still accepted for a short time. However, it may have been replaced
-//! because its key was stolen, so it must not be able to obtain anything that stays valid
-//! afterwards, such as a certificate, a token or a key.
+//! A certificate is still accepted after it has been renewed: a client's until it expires, and any
+//! other for a short time. However, an old key is more likely to have leaked, so it must not be able
+//! to obtain anything that stays valid afterwards, such as a certificate, a token or a key.
 
 use std::time::{Duration, SystemTime};
 

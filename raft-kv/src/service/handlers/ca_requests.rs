@@ -8,6 +8,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
 
+use super::renewals::no_certificate;
 use crate::ca::data_keys::UnlockKeyInStatus;
 use crate::member::clock::now_seconds;
 use crate::service::access::origin::RequestOrigin;
@@ -68,6 +69,16 @@ impl Service {
             CaRequest::NodeRemove(id) => ca.remove_node(id).await?,
             CaRequest::NodeReadmit(id) => ca.readmit_node(id).await?,
             CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
+
+            CaRequest::RevokeEarlier => {
+                let (id, key) = origin.node.zip(origin.key).ok_or_else(no_certificate)?;
+                // As for a renewal, the key is the only authorization that a client needs.
+                self.ca.revoke_earlier_certificates(id, key).await?;
+                CaResponse::Done
+            }
+            CaRequest::EarlierKeysInUse => {
+                CaResponse::EarlierKeysInUse(self.member.trust.earlier_keys_in_use())
+            }
 
             CaRequest::Renew { .. } | CaRequest::Watch => return Err(needs_connection()),
         };

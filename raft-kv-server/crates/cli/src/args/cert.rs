@@ -32,17 +32,28 @@ pub enum CertCommand {
     },
     /// Renew the certificate of a client or a worker, and replace its three files atomically. For a
     /// worker, --endpoints lists the members' client addresses (port 2379)
-    Renew {
-        /// Keep renewing until interrupted: before the certificate expires, and whenever the
-        /// cluster's root is replaced
-        #[arg(long)]
-        watch: bool,
-        /// File with a join token for the certificate's role, or `-` for standard input. If the
-        /// certificate is no longer trusted, the token is used to get a new certificate with the
-        /// same node ID [env: RAFT_KV_TOKEN, the token itself]
-        #[arg(long, value_name = "FILE")]
-        token_file: Option<PathBuf>,
-    },
+    Renew(RenewArgs),
+}
+
+#[derive(Args, Debug)]
+pub struct RenewArgs {
+    /// Keep renewing until interrupted: before the certificate expires, and whenever the cluster's
+    /// root is replaced
+    #[arg(long)]
+    pub watch: bool,
+    /// Shell command that makes your program reload the files. It is run after each renewal, and
+    /// after a root has been removed from cacert.pem
+    #[arg(long, value_name = "COMMAND")]
+    pub exec: Option<String>,
+    /// Revoke the client's earlier certificates, which otherwise stay valid until they expire. This
+    /// is done after --exec has succeeded
+    #[arg(long, conflicts_with = "watch")]
+    pub revoke_old: bool,
+    /// File with a join token for the certificate's role, or `-` for standard input. If the
+    /// certificate is no longer trusted, the token is used to get a new certificate with the same
+    /// node ID [env: RAFT_KV_TOKEN, the token itself]
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
 }
 
 /// The rights of a client's certificate.

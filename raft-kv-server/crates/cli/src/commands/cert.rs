@@ -1,37 +1,27 @@
 //! `cert issue` creates a private key on this machine, has the cluster issue a certificate for it,
 //! and writes three PEM files that only their owner can read. It can also print the files as a tar
-//! archive, for machines from which files cannot be copied. `cert renew` replaces these files,
-//! either once or continuously.
+//! archive, for machines from which files cannot be copied.
 
 use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use raft_kv::certificates::{
-    IssuedFor, NodeKey, PemFiles, RenewalStatus, read_credentials_in, readmit_in, renew_once,
-    write_credentials,
-};
+use raft_kv::certificates::{IssuedFor, NodeKey, PemFiles, write_credentials};
 use raft_kv::serving::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, Credentials, Error, Rejection, Role};
-use raft_kv_worker::certificate as worker;
+use raft_kv::{Credentials, Role};
 
+use super::renew::renew;
 use crate::args::{CertArgs, CertCommand, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;
-use crate::connect::{connect, renewal_target};
-use crate::failure::{Failure, Kind};
+use crate::connect::connect;
+use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::Summary;
 use crate::output::printed_commands::shell_word;
 use crate::output::secret_output::{Overwrite, SecretOutput};
-use crate::output::text::date;
-use crate::secret::JOIN_TOKEN;
 use crate::standard_stream::is_standard_stream;
-
-/// The number of consecutive rejections after which renewal gives up. A single rejection can come
-/// from a member that has not applied a change yet.
-const MAX_REJECTIONS: u32 = 6;
 
 pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
@@ -39,9 +29,7 @@ pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
             Overwrite::if_forced(*force).check(&out.join("key.pem"))?;
             issue(&args.connect, name, to_issued_for(issued_for), out, output).await
         }
-        CertCommand::Renew { watch, token_file } => {
-            renew(&args.connect, *watch, token_file.as_deref(), output).await
-        }
+        CertCommand::Renew(renewal) => renew(&args.connect, renewal, output).await,
     }
 }
 
@@ -100,109 +88,6 @@ pub(super) fn to_issued_for(args: &IssuedForArgs) -> IssuedFor {
     }
 }
 
-async fn renew(
-    connection: &ConnectArgs,
-    watch: bool,
-    token_file: Option<&Path>,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let (endpoints, dir) = renewal_target(connection)?;
-    let token = JOIN_TOKEN.read(token_file)?;
-    let role = read_credentials_in(&dir)?.identity()?.role;
-
-    if !watch || token.is_some() {
-        let renewed =
-            renew_now(role, &endpoints, &dir, token.as_deref().map(String::as_str)).await?;
-        if !watch {
-            return output.print(|| &renewed, || renewals_text(&renewed));
-        }
-    }
-
-    output.never_wait();
-    match role {
-        Role::Worker => watch_as_worker(&endpoints, &dir, output).await,
-        Role::Manager | Role::Client => watch_as_client(&endpoints, &dir, output).await,
-    }
-}
-
-/// Renews the certificate once. The `token` is used only if the certificate is no longer trusted.
-async fn renew_now(
-    role: Role,
-    endpoints: &[String],
-    dir: &Path,
-    token: Option<&str>,
-) -> Result<RenewalStatus, Error> {
-    let renewed = match role {
-        Role::Worker => worker::renew_once(endpoints, dir).await,
-        Role::Manager | Role::Client => renew_once(endpoints, dir).await,
-    };
-    let (Err(Error::Rejected(_)), Some(token)) = (&renewed, token) else { return renewed };
-
-    match role {
-        Role::Worker => worker::readmit_in(dir, token, endpoints).await,
-        Role::Manager | Role::Client => readmit_in(dir, token, endpoints).await,
-    }
-}
-
-async fn watch_as_client(
-    endpoints: &[String],
-    dir: &Path,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let client = Client::connect_renewing(endpoints, dir).await?;
-    let mut renewals = client.renewals().expect("a renewing client reports its renewals");
-    loop {
-        let status = renewals.borrow_and_update().clone();
-        report(&status, output)?;
-        if renewals.changed().await.is_err() {
-            return Err(Failure::new(Kind::Stopped, "the renewal of the certificate has stopped"));
-        }
-    }
-}
-
-async fn watch_as_worker(
-    endpoints: &[String],
-    dir: &Path,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let mut renewal = worker::Renewal::start(endpoints, dir)?;
-    loop {
-        let status = renewal.status()?;
-        report(&status, output)?;
-        while renewal.status()? == status {
-            renewal.changed().await?;
-        }
-    }
-}
-
-/// Prints the status of a continuous renewal, or returns its error if retrying will not help.
-fn report(status: &RenewalStatus, output: &mut Output) -> Result<(), Failure> {
-    let Some((error, times)) = &status.failed else {
-        return output.print(|| status, || renewals_text(status));
-    };
-    let is_permanent = match error {
-        // An excluded worker is waiting for an operator, and anyone on the network can make a
-        // handshake fail.
-        Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }) => false,
-        Error::Rejected(_) => *times >= MAX_REJECTIONS,
-        Error::Stopped(_) => true,
-        // The library logs these failures and retries.
-        _ => false,
-    };
-    if is_permanent { Err(error.clone().into()) } else { Ok(()) }
-}
-
-fn renewals_text(renewals: &RenewalStatus) -> String {
-    let root = renewals.root.map_or("unknown".into(), |root| root.to_string());
-    let until = date(renewals.expires);
-    let trusted = if renewals.roots > 1 {
-        format!(", {} trusted roots", renewals.roots)
-    } else {
-        String::new()
-    };
-    format!("certificate valid until {until}, root {root}{trusted}\n")
-}
-
 /// Creates the directory if necessary. Returns its absolute path, so that the printed paths work
 /// from any working directory.
 pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
@@ -245,6 +130,7 @@ pub(super) fn environment(dir: &Path, endpoints: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Kind;
     use crate::output::json::value as to_json;
 
     #[test]

@@ -25,6 +25,7 @@ pub mod passwd;
 pub mod quota;
 pub mod ready;
 pub mod recover;
+mod renew;
 pub mod rollback;
 pub mod rollback_target;
 pub mod token;

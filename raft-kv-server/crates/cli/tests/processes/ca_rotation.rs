@@ -137,12 +137,8 @@ async fn check_rotations(size: usize, rounds: usize) -> Duration {
     }
 
     load.stop(&members[0]).await;
-    // A certificate that was replaced more than once is rejected with instructions.
-    if rounds > 1 {
-        let result = Client::connect(std::slice::from_ref(&members[1].addr), old).await.map(drop);
-        let error = result.unwrap_err().to_string();
-        assert!(error.contains("replaced") && error.contains("raft-kv"), "{error}");
-    }
+    // A program that has loaded none of its new certificates keeps its access.
+    Client::connect(std::slice::from_ref(&members[1].addr), old).await.unwrap();
     longest
 }
 

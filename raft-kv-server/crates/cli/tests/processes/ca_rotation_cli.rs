@@ -1,6 +1,6 @@
 //! Rotation of the root certificate on the command line with three members. One client renews
-//! automatically, one does not, and one delays the rotation. Replaced certificates are rejected
-//! with instructions, and so are all old ones if the key was stolen.
+//! automatically, one does not, and one delays the rotation. Earlier certificates keep working
+//! until they are revoked, or until the root is replaced because its key was stolen.
 
 use serde_json::Value;
 
@@ -69,10 +69,42 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     );
     assert_eq!(shown["roots"].as_array().unwrap().len(), 1);
 
-    // The client with the old files receives the reason and a command to run.
-    let output = outdated.cli(&all, &["get", "n"]);
-    output.assert_fails(1, &["newer certificate", "raft-kv cert"]);
+    // The client with the old files keeps its access, but cannot renew its certificate.
+    outdated.cli(&all, &["get", "n"]).json();
     outdated.cli(&all, &["cert", "renew"]).assert_fails(1, &["newer certificate", "raft-kv cert"]);
+
+    // Nothing is revoked unless the program has been reloaded.
+    let revoke = |reload| client.cli(&all, &["cert", "renew", "--revoke-old", "--exec", reload]);
+    revoke("exit 3").assert_fails(7, &["exit status: 3", "nothing was revoked"]);
+    outdated.cli(&all, &["get", "n"]).json();
+    revoke("echo this is not JSON").json();
+    let error =
+        wait_for_failure("the old files are rejected", || outdated.cli(&all, &["get", "n"]));
+    error.assert_fails(1, &["newer certificate", "raft-kv cert"]);
+    renewing.stop().unwrap();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_program_is_reloaded_until_it_has_only_the_new_root() {
+    let (temp_dir, members) = cluster_of(1);
+    let client = ClientFiles::issue(&members[0], "program", temp_dir.path(), &[]);
+    let loaded = ClientFiles(temp_dir.path().join("loaded"));
+    std::fs::create_dir(&loaded.0).unwrap();
+
+    // The command also reports a failure, which must not stop the renewals.
+    let reload = format!("cp -L '{}'/*.pem '{}'; false", client.0.display(), loaded.0.display());
+    let watch = ["cert", "renew", "--watch", "--exec", &reload];
+    let mut renewing = spawn(client.command(&members[0].addr, &watch));
+    renewing.next_json().unwrap();
+
+    for _ in 0..2 {
+        members[0].cli(&["ca", "rotate"]).assert_success();
+        wait_for("the program has the new certificate, and trusts only the new root", || {
+            let files = raft_kv::certificates::read_credentials_in(&loaded.0).ok()?;
+            (files == client.credentials() && files.roots.len() == 1).then_some(())
+        });
+    }
     renewing.stop().unwrap();
 }
 

@@ -200,6 +200,8 @@ mod tests {
         ("Trust", Allowed::Admins),
         ("Trust(Renew", Allowed::All),
         ("Trust(Watch", Allowed::All),
+        ("Trust(RevokeEarlier", Allowed::All),
+        ("Trust(EarlierKeysInUse", Allowed::Members),
         ("Trust(Keys", Allowed::Members),
         ("Trust(FindMember", Allowed::Members),
         ("Points", Allowed::Users),

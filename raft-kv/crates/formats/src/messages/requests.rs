@@ -219,7 +219,8 @@ requests! {
     /// or if the data key is lost.
     49 => OpenSecret { id: String, sealed: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Announces a member that will join from `addr`.
-    50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
+    50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> =
+        write(Admin, UpToDate).current_certificate();
     /// Removes the fence with this key.
     51 => ResetFence(key: Bytes) -> () = write(Admin, UpToDate);
     /// Reports a backup. An archiver does so every few seconds, which is too often for the audit log.
@@ -269,6 +270,9 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
             renewal.served_by(Connection)
         }
+        // The state machine checks the certificate's key.
+        CaRequest::RevokeEarlier => repeatable_write(Open, Current),
+        CaRequest::EarlierKeysInUse => read(Admin, UpToDate).role(Role::Manager),
         CaRequest::Watch => read(Open, Current).served_by(Connection),
     }
 }

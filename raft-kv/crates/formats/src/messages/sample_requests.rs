@@ -63,6 +63,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::NodeRemove(other),
         CaRequest::NodeReadmit(other),
         CaRequest::Renew { request: request.clone() },
+        CaRequest::RevokeEarlier,
+        CaRequest::EarlierKeysInUse,
         CaRequest::Watch,
         CaRequest::FindMember(other),
         CaRequest::TokenAdd(secret.into()),

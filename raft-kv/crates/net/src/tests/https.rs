@@ -132,10 +132,28 @@ fn new_credentials_and_removals_apply_immediately() {
 }
 
 #[test]
-fn a_replaced_certificate_is_rejected_after_a_while() {
+fn an_open_connection_keeps_an_earlier_certificate_in_use() {
     let ours = TestCa::new(CLUSTER);
     let live = listener(&ours);
-    let (new, old) = (ours.node(2, Role::Client), ours.node(2, Role::Client));
+    let peer = handshake(&live, &ours.node(2, Role::Client)).unwrap();
+    let (key, now) = (key_digest_of(peer.leaf()).unwrap(), SystemTime::now());
+
+    let mut record = CertifiedNode::new(NodeId(2), Role::Client, "tester", RootDigest::default());
+    let (issuer, expires) = (record.issuer, peer.expires());
+    record.earlier.push(raft_kv_types::EarlierCertificate { key, issuer, issued: now, expires });
+    live.set_records(move |_| Some(record.clone()));
+
+    assert!(live.check_again_at(&peer) < now + Duration::from_secs(60));
+    assert_eq!(live.earlier_keys_in_use(), []);
+    assert_eq!(live.still_admits(&peer, now + DAY), Ok(()));
+    assert_eq!(live.earlier_keys_in_use(), [key]);
+}
+
+#[test]
+fn a_workers_replaced_certificate_is_rejected_after_a_while() {
+    let ours = TestCa::new(CLUSTER);
+    let live = listener(&ours);
+    let (new, old) = (ours.node(2, Role::Worker), ours.node(2, Role::Worker));
     let peer = handshake(&live, &old).unwrap();
     assert_eq!(live.check_again_at(&peer), peer.expires());
 
@@ -145,7 +163,7 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
         key: key(&new).unwrap(),
         previous_key: key(&old),
         replaced: Some(replaced),
-        ..CertifiedNode::new(NodeId(2), Role::Client, "tester", RootDigest::default())
+        ..CertifiedNode::new(NodeId(2), Role::Worker, "tester", RootDigest::default())
     };
     live.set_records(move |_| Some(record.clone()));
 
@@ -155,7 +173,7 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
     assert_eq!(live.still_admits(&peer, ends).unwrap_err().reason, REPLACED);
 
     // A forged certificate passes the handshake, but is never admitted.
-    let forged = handshake(&live, &ours.node(2, Role::Client)).unwrap();
+    let forged = handshake(&live, &ours.node(2, Role::Worker)).unwrap();
     assert_eq!(run(live.https_admitted(&forged)).unwrap_err().reason, REPLACED);
     run(live.https_admitted(&handshake(&live, &new).unwrap())).unwrap();
 }

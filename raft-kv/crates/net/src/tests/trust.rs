@@ -232,7 +232,7 @@ fn record_of(
 /// cluster did not issue. The newest one was first seen at the time `replaced`.
 async fn admitted_keys(replaced: Option<SystemTime>) -> [bool; 3] {
     let (ours, server) = echo_server();
-    let shown = [(); 3].map(|()| ours.node(2, Role::Client));
+    let shown = [(); 3].map(|()| ours.node(2, Role::Manager));
     let record = record_of(&shown[0], &shown[1], replaced);
     server.live().set_records(move |_| Some(record.clone()));
     let mut admitted = [false; 3];
@@ -267,7 +267,7 @@ fn a_node_is_admitted_with_the_keys_in_its_record() {
 fn a_recheck_closes_connections_with_a_replaced_certificate() {
     run(async {
         let (ours, server) = echo_server();
-        let (new, old) = (ours.node(2, Role::Client), ours.node(2, Role::Client));
+        let (new, old) = (ours.node(2, Role::Manager), ours.node(2, Role::Manager));
         let stays = dial_client(&server, &new).await.unwrap();
         let gone = dial_client(&server, &old).await.unwrap();
         let record = record_of(&new, &old, Some(SystemTime::now()));

@@ -158,6 +158,7 @@ fn trust_action(
                 rights(token.role.as_str(), &token.issued_for).trim_end_matches(':')
             ),
         ),
+        TrustChange::RevokeEarlier { id, .. } => ("cert-revoke-old", label(view, *id)?),
         TrustChange::TokenRotate { id, .. } => ("token-rotate", id.clone()),
         TrustChange::TokenRevoke { id } => ("token-revoke", id.clone()),
         TrustChange::NodeRemove { id, .. } => ("node-rm", label(view, *id)?),

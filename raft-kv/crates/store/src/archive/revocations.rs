@@ -166,7 +166,7 @@ fn nodes_and_tokens(
     later: &dyn StateView,
     found: Found,
 ) -> Result<(), StorageFailure> {
-    let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
+    let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed(), node.earlier.len());
     let trusted = trust::trusted(then)?;
 
     for node in trust::nodes(then)?.into_iter().filter(|node| !node.role.is_member()) {
@@ -183,7 +183,7 @@ fn nodes_and_tokens(
             let has_new_key = new.key != node.key;
             let what = match has_new_key {
                 true => format!("{label} replaced its certificate"),
-                false => format!("the previous certificate of {label} became invalid"),
+                false => format!("an earlier certificate of {label} was retired"),
             };
             found(what, Remedy::KeepRenewal { node: Box::new(new), has_new_key });
         }

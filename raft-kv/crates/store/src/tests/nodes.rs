@@ -174,23 +174,79 @@ fn an_origin_has_one_encoding() {
     }
 }
 
-/// A node with a second certificate: the keys are numbers.
+/// Renews the certificate of node 2. The keys are numbers.
 fn renewed(bench: &mut Bench, key: u8, previous: u8, now: i64) {
-    let record = certified(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
     let node = CertifiedNode {
         key: KeyDigest([key; 32]),
         previous_key: Some(KeyDigest([previous; 32])),
+        replaced: None,
         expires: until(now + LIFE),
-        ..record
+        ..bench.node(2).unwrap()
     };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now }).unwrap();
 }
 
+/// Issues the client 2 the key 0 at the time 0, and then one key per second, up to `newest`. The
+/// client uses each key at once.
+fn client_renewed_to(newest: u8) -> Bench {
+    let mut bench = Bench::new();
+    bench.ask(issue(2, 0)).unwrap();
+    for key in 1..=newest {
+        renewed(&mut bench, key, key - 1, key.into());
+        let nodes = vec![(NodeId(2), KeyDigest([key; 32]))];
+        bench.trust(TrustChange::Confirmed { nodes, now: key.into() }).unwrap();
+    }
+    bench
+}
+
+fn accepted_keys(bench: &Bench, now: i64) -> Vec<u8> {
+    let record = bench.node(2).unwrap();
+    (0..=u8::MAX)
+        .filter(|key| record.accepts_key(&KeyDigest([*key; 32]), from_seconds(now)))
+        .collect()
+}
+
 #[test]
-fn a_previous_key_is_accepted_until_shortly_after_the_newest_one_was_used() {
+fn a_client_may_use_its_earlier_certificates_until_they_expire() {
+    let mut bench = client_renewed_to(3);
+    assert_eq!(accepted_keys(&bench, LIFE), [0, 1, 2, 3]);
+    assert_eq!(accepted_keys(&bench, LIFE + 2), [2, 3]);
+
+    // Only the newest key may renew the certificate.
+    assert!(!bench.node(2).unwrap().uses_key(&KeyDigest([2; 32])));
+
+    renewed(&mut bench, 4, 3, LIFE + 2);
+    assert_eq!(bench.node(2).unwrap().earlier.len(), 2, "expired certificates are forgotten");
+}
+
+#[test]
+fn a_client_keeps_a_limited_number_of_earlier_certificates() {
+    let newest = crate::limits::MAX_EARLIER_CERTIFICATES as u8 + 1;
+    assert_eq!(accepted_keys(&client_renewed_to(newest), 100), Vec::from_iter(1..=newest));
+}
+
+#[test]
+fn only_the_newest_key_revokes_the_earlier_certificates() {
+    let mut bench = client_renewed_to(2);
+    renewed(&mut bench, 3, 2, 3);
+    let revoke =
+        |key| TrustChange::RevokeEarlier { id: NodeId(2), key: KeyDigest([key; 32]), now: 4 };
+
+    rejected(bench.trust(revoke(2)), "newest certificate");
+    assert_eq!(accepted_keys(&bench, 4), [0, 1, 2, 3]);
+    bench.trust(revoke(3)).unwrap();
+    assert_eq!(accepted_keys(&bench, 4), [3]);
+
+    // A replay of the last renewal does not revive the previous key.
+    renewed(&mut bench, 3, 2, 5);
+    assert_eq!(accepted_keys(&bench, 5), [3]);
+}
+
+#[test]
+fn a_workers_previous_key_is_accepted_until_shortly_after_the_newest_one_was_used() {
     let grace = crate::limits::REPLACED_CERTIFICATE_GRACE.as_secs() as i64;
     let mut bench = Bench::new();
-    bench.ask(issue(2, 10)).unwrap();
+    bench.ask(issue_of(2, Role::Worker, 1, 10, false)).unwrap();
     renewed(&mut bench, 5, 4, 20);
     let accepts = |bench: &Bench, now| {
         let record = bench.node(2).unwrap();

@@ -89,14 +89,24 @@ fn revoked_nodes_stay_revoked() {
 }
 
 /// Gives client 2 the certificate with this number, which is both its key and the start of its
-/// validity.
+/// validity, and revokes its earlier certificates.
 fn renew(bench: &mut Bench, number: u8) {
+    renew_without_revoking(bench, number);
+    revoke_earlier(bench);
+}
+
+fn renew_without_revoking(bench: &mut Bench, number: u8) {
     let (old, key) = (bench.node(2).unwrap(), KeyDigest([number; 32]));
     let (previous_key, valid_from) = (Some(old.key), from_seconds(number.into()));
     let node =
         CertifiedNode { key, previous_key, valid_from, replaced: None, is_restored: false, ..old };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 20 }).unwrap();
     bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(2), key)], now: 20 }).unwrap();
+}
+
+fn revoke_earlier(bench: &mut Bench) {
+    let key = bench.node(2).unwrap().key;
+    bench.trust(TrustChange::RevokeEarlier { id: NodeId(2), key, now: 20 }).unwrap();
 }
 
 /// The numbers of the certificates with which client 2 can connect.
@@ -110,7 +120,25 @@ fn accepted(bench: &Bench) -> Vec<u8> {
 }
 
 #[test]
-fn replaced_certificates_stay_rejected() {
+fn an_archive_keeps_earlier_certificates_unless_they_were_revoked_later() {
+    let mut bench = before();
+    renew(&mut bench, 1);
+    renew_without_revoking(&mut bench, 2);
+    let archive = bench.machine.store().snapshot();
+    let accepted_after_restore =
+        || accepted(&restored(Bench::open(archive.snapshot()), &plan(false)).0);
+    assert_eq!(accepted_after_restore(), [1, 2, 3, 4, 5, 6]);
+
+    revoke_earlier(&mut bench);
+    let later = archive
+        .view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
+    let [revocation] = &later.unwrap()[..] else { panic!("only one node has changed") };
+    assert!(crate::archive::Replay::open(archive.clone()).unwrap().keep(revocation).unwrap());
+    assert_eq!(accepted_after_restore(), [2, 3, 4, 5, 6]);
+}
+
+#[test]
+fn revoked_certificates_stay_rejected() {
     let mut bench = before();
     for number in 1..=3 {
         renew(&mut bench, number);

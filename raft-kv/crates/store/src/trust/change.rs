@@ -45,6 +45,9 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::Issue { node, renewal, now } => nodes::issue(batch, node, *renewal, *now),
         TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(batch, nodes),
         TrustChange::Confirmed { nodes, now } => nodes::confirmed(batch, nodes, *now),
+        TrustChange::RevokeEarlier { id, key, now } => {
+            nodes::revoke_earlier(batch, *id, *key, *now)
+        }
         TrustChange::Failed { id, error } => nodes::failed(batch, *id, error),
         TrustChange::TokenCreate { id, token, now } => tokens::create(batch, id, token, *now),
         TrustChange::TokenRotate { id, secret, now } => tokens::rotate(batch, id, secret, *now),

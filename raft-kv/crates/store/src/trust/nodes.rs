@@ -10,14 +10,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, from_seconds, to_seconds, to_seconds_or_max};
-use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, NodeStanding, Revocation, Role, RootDigest};
+use raft_kv_types::{
+    CertifiedNode, EarlierCertificate, KeyDigest, NodeId, NodeStanding, Revocation, Role,
+    RootDigest,
+};
 
 use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
 use super::tokens;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, split_rejection};
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP, MAX_NAME_BYTES, MAX_NODES,
+    MAX_AUTH_NAME_BYTES, MAX_EARLIER_CERTIFICATES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP,
+    MAX_NAME_BYTES, MAX_NODES,
 };
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
@@ -141,7 +145,12 @@ pub(super) fn issue(
     });
     // A returning node is no longer excluded.
     let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
-    let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
+    let earlier = match &known {
+        Some(known) if returning.is_none() => earlier_certificates(known, new.key, now),
+        _ => Vec::new(),
+    };
+    let error = String::new();
+    let record = CertifiedNode { earlier, verified, error, readmit: None, ..new.clone() };
 
     // A repeated request can be applied after the new key's first use. It must not revive the old key.
     let has_same_keys =
@@ -162,6 +171,58 @@ pub(super) fn issue(
         None => CertifiedNode { enrolled: from_millis(time), renewed_by: Vec::new(), ..record },
     };
     Ok(put(batch, &record)?)
+}
+
+/// Returns the certificates that the node `known` may still use after it has been issued a
+/// certificate for `new_key`.
+fn earlier_certificates(
+    known: &CertifiedNode,
+    new_key: KeyDigest,
+    now: i64,
+) -> Vec<EarlierCertificate> {
+    if known.role != Role::Client {
+        return Vec::new();
+    }
+
+    let CertifiedNode { key, issuer, issued, .. } = *known;
+    let renewed = known.expires.map(|expires| EarlierCertificate { key, issuer, issued, expires });
+    let all = renewed.into_iter().chain(known.earlier.iter().copied());
+
+    // A repeated request has the same key as the certificate that it replaces.
+    all.filter(|earlier| earlier.key != new_key && to_seconds(earlier.expires) >= now)
+        .take(MAX_EARLIER_CERTIFICATES)
+        .collect()
+}
+
+/// Revokes all certificates of the client `id` except its newest, whose `key` it has presented.
+pub(super) fn revoke_earlier(
+    batch: &mut ApplyBatch,
+    id: NodeId,
+    key: KeyDigest,
+    now: i64,
+) -> Result<(), ApplyError> {
+    let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    if record.role != Role::Client {
+        return Err(Rejection::NotAllowed { role: record.role.to_string() }.into());
+    }
+    if record.key != key {
+        let why = "only a client's newest certificate can revoke its other certificates".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    }
+
+    batch.revoked |= !record.earlier.is_empty();
+    put(batch, &CertifiedNode { earlier: Vec::new(), ..record })?;
+
+    // The previous key would otherwise be accepted until a listener reports the newest key.
+    confirmed(batch, &[(id, key)], now)
+}
+
+/// Revokes the earlier certificates of all clients, because an attacker may hold their keys.
+pub(super) fn revoke_all_earlier(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    for record in nodes(batch.view())?.into_iter().filter(|record| !record.earlier.is_empty()) {
+        put(batch, &CertifiedNode { earlier: Vec::new(), ..record })?;
+    }
+    Ok(())
 }
 
 /// Adds the current proposer to [`CertifiedNode::renewed_by`].
@@ -223,8 +284,8 @@ pub(super) fn verified_certificates(
     Ok(())
 }
 
-/// Records that nodes are using the keys of their newest certificates, so that no other keys are
-/// accepted.
+/// Records that nodes are using the keys of their newest certificates, so that no other key can
+/// renew them.
 pub(super) fn confirmed(
     batch: &mut ApplyBatch,
     seen: &[(NodeId, KeyDigest)],

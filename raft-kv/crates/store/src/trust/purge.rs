@@ -84,6 +84,7 @@ pub(crate) fn purge(
     {
         certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
     }
+    certified::revoke_all_earlier(batch)?;
 
     for id in &report.tokens {
         batch.overlay.remove(Table::Trust, token_key(id));

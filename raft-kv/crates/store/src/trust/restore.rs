@@ -85,8 +85,8 @@ pub fn restore(
     )
 }
 
-/// Records a node's newest certificate from a later state, so that its earlier certificates are
-/// rejected. The node's rights are not changed.
+/// Records a node's certificates from a later state, so that those certificates which had become
+/// invalid by then are rejected. The node's rights are not changed.
 pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(), StorageFailure> {
     let Some(old) = node(batch.view(), later.id)? else { return Ok(()) };
     let CertifiedNode { key, previous_key, replaced, serial, issued, valid_from, expires, .. } =
@@ -101,6 +101,7 @@ pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(),
         key,
         previous_key,
         replaced,
+        earlier: later.earlier.clone(),
         serial,
         issued,
         valid_from,

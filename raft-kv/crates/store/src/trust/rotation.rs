@@ -267,6 +267,7 @@ pub(super) fn settle(
     if stolen {
         // Nothing that the stolen key has signed may lead to a trusted root or admit a node.
         trusted.replaced.clear();
+        super::nodes::revoke_all_earlier(batch)?;
         let cross_certificates = trusted.roots.iter_mut().filter_map(|root| root.cross.take());
         trusted.stolen_cross.splice(..0, cross_certificates);
         trusted.stolen_cross.truncate(MAX_MISSED_COMPROMISES);
@@ -317,12 +318,14 @@ fn keep_replaced_roots(
     trusted: &mut TrustState,
     replaced: Vec<CertificateAuthority>,
 ) -> Result<(), StorageFailure> {
-    // A node may not have received its newest certificate, in which case it still uses the
-    // previously verified certificate.
-    let used: BTreeSet<RootDigest> = nodes(view)?
-        .into_iter()
-        .flat_map(|node| [node.issuer, node.verified.unwrap_or_default()])
-        .collect();
+    let mut used = BTreeSet::new();
+    for node in nodes(view)? {
+        used.insert(node.issuer);
+        // A node may not have received its newest certificate, in which case it still uses the
+        // previously verified certificate.
+        used.extend(node.verified);
+        used.extend(node.earlier.iter().map(|certificate| certificate.issuer));
+    }
     let earlier = std::mem::take(&mut trusted.replaced)
         .into_iter()
         .filter(|root| used.contains(&root.digest));

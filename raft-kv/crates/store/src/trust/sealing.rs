@@ -126,6 +126,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::Issue { .. }
         | TrustChange::VerifiedCertificates { .. }
         | TrustChange::Confirmed { .. }
+        | TrustChange::RevokeEarlier { .. }
         | TrustChange::Failed { .. }
         | TrustChange::TokenRevoke { .. }
         | TrustChange::NodeRemove { .. }

@@ -27,7 +27,9 @@ pub use crate::history::points::{
     PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space,
     schedules,
 };
-pub use crate::history::retention::{history_usage, is_compaction_due, is_time_report_due};
+pub use crate::history::retention::{
+    has_too_many_revisions, history_usage, is_compaction_due, is_time_report_due,
+};
 pub use crate::history::retention_record::RetentionRecord;
 use crate::history::{key_history, undo};
 pub use crate::job::record::running_rollback;

@@ -6,14 +6,13 @@ use crate::error::Rejection;
 use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
 use crate::{setters, wire_enum, wire_report, wire_struct};
 
-/// The cluster's limits on its history. A revision is compacted as soon as it exceeds any one of
-/// them.
+/// The cluster's limits on its history. A revision is compacted once it exceeds any one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
     /// How long a revision is kept, in whole seconds. Time during which the cluster has no leader
     /// does not count.
     pub age: Option<Duration>,
-    /// How many revisions are kept.
+    /// How many revisions are kept. As in etcd, this limit is enforced only every five minutes.
     pub revisions: Option<u64>,
     /// How large the history may be.
     pub bytes: HistoryBytes,

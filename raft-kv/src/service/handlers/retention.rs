@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::read::{RetentionRecord, history_usage, is_compaction_due, is_time_report_due};
+use raft_kv_store::read::{
+    RetentionRecord, has_too_many_revisions, history_usage, is_compaction_due, is_time_report_due,
+};
 use raft_kv_store::{Command, RetentionChange};
 use raft_kv_types::error::Error;
 use raft_kv_types::{Retention, Term};
@@ -16,9 +18,11 @@ use crate::service::access::origin::RequestOrigin;
 
 /// Interval between the leader's checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time between two compactions that enforce the number of revisions, so that readers
-/// can keep up.
+/// The minimum time between two of the leader's compactions that enforce the size limit.
 const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
+/// How often the limit on the number of revisions is enforced. This is the interval of etcd's
+/// revision compactor, on which programs with a small limit depend.
+const REVISION_LIMIT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// Reports this member's retention options to the cluster. After that, whenever this member is the
 /// leader, it ages the history and compacts it.
@@ -27,11 +31,15 @@ pub(crate) struct RetentionTask {
     /// The retention in this member's options, until it has been reported to the cluster.
     options: Option<Retention>,
     last_report: Option<(Term, Instant)>,
+    /// When the number of revisions is checked next. Elections do not reset this time, so they cannot
+    /// keep postponing the check.
+    next_revision_check: Instant,
 }
 
 impl RetentionTask {
     pub(crate) fn new(member: Arc<MemberContext>, options: Option<Retention>) -> Self {
-        Self { member, options, last_report: None }
+        let next_revision_check = Instant::now() + REVISION_LIMIT_INTERVAL;
+        Self { member, options, last_report: None, next_revision_check }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
@@ -40,8 +48,22 @@ impl RetentionTask {
             self.options = None;
         }
         report_time(&self.member, &mut self.last_report).await?;
+
+        if Instant::now() >= self.next_revision_check {
+            limit_revisions(&self.member).await?;
+            self.next_revision_check = Instant::now() + REVISION_LIMIT_INTERVAL;
+        }
         Ok(NextRound::after(CHECK_INTERVAL))
     }
+}
+
+/// On the leader, compacts the revisions that exceed the limit on their number.
+async fn limit_revisions(member: &MemberContext) -> Result<(), Error> {
+    if member.leads() && member.read(has_too_many_revisions)? {
+        let command = Command::Retention(RetentionChange::LimitRevisions);
+        member.propose(command, member.runtime.request_timeout()).await?;
+    }
+    Ok(())
 }
 
 async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {

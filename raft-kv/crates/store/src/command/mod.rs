@@ -153,6 +153,8 @@ pub enum RetentionChange {
         /// command, since it became the leader.
         elapsed: Duration,
     },
+    /// Compacts the revisions that exceed the limit on their number. Proposed by the leader.
+    LimitRevisions,
     /// Sets how much disk space the voters can spare for the history. Proposed by the leader.
     DiskShare(DiskShare),
 }
@@ -161,6 +163,7 @@ wire_enum!(RetentionChange {
     2 => Options { member, retention },
     3 => Enforce { term, elapsed as micros },
     4 => DiskShare(share),
+    5 => LimitRevisions,
 });
 
 /// The response of the state machine to a [`Command`].

@@ -53,7 +53,11 @@ impl Command {
             Self::Point(_) | Self::LeaseExpire { .. } | Self::ResetFence { .. } => {
                 CommandRules { is_administrative: true, ..KEYS }
             }
-            Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
+            Self::Retention(
+                RetentionChange::Enforce { .. }
+                | RetentionChange::LimitRevisions
+                | RetentionChange::DiskShare(_),
+            )
             | Self::RecordIncarnation { .. } => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }

@@ -68,7 +68,11 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::LeaseExpire { .. }
         | Command::Alarm(_)
         | Command::Quota { .. }
-        | Command::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
+        | Command::Retention(
+            RetentionChange::Enforce { .. }
+            | RetentionChange::LimitRevisions
+            | RetentionChange::DiskShare(_),
+        )
         | Command::RecordIncarnation { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Noop

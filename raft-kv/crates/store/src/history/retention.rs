@@ -8,6 +8,10 @@
 //! own. However, it is also the revision that someone is most likely to roll back. The size limit
 //! therefore spares it for [`OVERSIZED_REVISION_AGE`], unless there is [`DiskPressure`].
 //!
+//! **Number of revisions.** A busy cluster can create the permitted number within a second. As in
+//! etcd, this limit is therefore enforced only every few minutes, by a command of its own, so that
+//! paginated lists and resumed watches are rarely overtaken.
+//!
 //! **Age.** The timestamps of revisions are not used, because a wrong system clock must not delete
 //! history early. Instead, leaders report the time that has elapsed on their monotonic clocks, and
 //! the state adds it up. A restart or a leader change loses only the time since the last report.
@@ -88,18 +92,24 @@ pub fn change(
         // Another leader may have reported the same time.
         RetentionChange::Enforce { term: measured, .. } if *measured != batch.entry.term => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
+        RetentionChange::LimitRevisions => {}
         RetentionChange::DiskShare(share) => record.disk_share = *share,
     }
 
-    record.is_chosen |= matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
-    if !matches!(change, RetentionChange::Enforce { .. }) {
+    let sets_limits = matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
+    record.is_chosen |= sets_limits;
+    if sets_limits || matches!(change, RetentionChange::DiskShare(_)) {
         batch.state.retention = record.retention;
         batch.state.disk_share = record.disk_share;
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }
 
     note_oversized(batch)?;
-    let target = History::of(batch).oldest_to_keep()?;
+    let history = History::of(batch);
+    let mut target = history.oldest_by_size_and_age()?;
+    if sets_limits || *change == RetentionChange::LimitRevisions {
+        target = target.max(history.oldest_by_number()?);
+    }
     compact_beyond(batch, target);
     Ok(CommandResponse::Done)
 }
@@ -199,21 +209,22 @@ pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<boo
     Ok(revision > compacted.max(1) && interval.is_some_and(|interval| elapsed >= interval))
 }
 
-/// Whether the history is well beyond a limit.
+/// Whether the history exceeds its size limit, and something can be compacted.
 pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
-    let History { retention, max_bytes, revision, compacted, .. } = history;
-    let gaps = Gaps::load(view)?;
-
-    let is_long = retention.revisions.is_some_and(|limit| {
-        gaps.count_back(revision, limit.saturating_add((limit / 10).max(1))) >= compacted.max(0)
-    });
+    let History { max_bytes, compacted, .. } = history;
 
     let bytes = history.bytes_after(compacted)?;
-    if !is_long && max_bytes.is_none_or(|limit| bytes <= limit) {
+    if max_bytes.is_none_or(|limit| bytes <= limit) {
         return Ok(false);
     }
-    Ok(history.oldest_to_keep()? > compacted.max(1))
+    Ok(history.oldest_by_size_and_age()? > compacted.max(1))
+}
+
+/// Whether the history exceeds the limit on the number of revisions.
+pub fn has_too_many_revisions(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    let history = History::load(view)?;
+    Ok(history.oldest_by_number()? > history.compacted.max(1))
 }
 
 /// Returns the limit on the size of the history, in bytes. Small disks do not lower a limit that an
@@ -267,13 +278,16 @@ impl<'a> History<'a> {
         })
     }
 
-    /// Returns the revision up to which the limits require a compaction. It may already be
-    /// compacted.
-    fn oldest_to_keep(&self) -> Result<Revision, StorageFailure> {
+    /// Returns the revision up to which the limit on the number of revisions requires a compaction.
+    fn oldest_by_number(&self) -> Result<Revision, StorageFailure> {
+        let Some(count) = self.retention.revisions else { return Ok(self.compacted) };
+        Ok(Gaps::load(self.view)?.count_back(self.revision, count))
+    }
+
+    /// Returns the revision up to which the limits on size and age require a compaction. It may
+    /// already be compacted.
+    fn oldest_by_size_and_age(&self) -> Result<Revision, StorageFailure> {
         let mut oldest = self.oldest_by_size()?;
-        if let Some(count) = self.retention.revisions {
-            oldest = oldest.max(Gaps::load(self.view)?.count_back(self.revision, count));
-        }
         if let Some(max_age) = self.retention.age
             && let Some(too_old) = ages(self.view)?.iter().rfind(|known| known.age >= max_age)
         {

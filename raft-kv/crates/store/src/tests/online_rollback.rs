@@ -204,7 +204,7 @@ fn retention_does_not_count_skipped_revisions() {
 
     bench.ask(Command::Retention(RetentionChange::Set(retention))).unwrap();
     assert_eq!(bench.machine.compacted(), previous - 2);
-    assert!(!bench.view(read::is_compaction_due).unwrap());
+    assert!(!bench.view(read::has_too_many_revisions).unwrap());
 }
 
 #[test]

@@ -179,17 +179,25 @@ fn only_a_size_that_was_not_chosen_follows_the_disk() {
 }
 
 #[test]
-fn the_given_number_of_revisions_is_kept() {
+fn the_number_of_revisions_is_limited_only_by_its_own_command() {
     let mut bench = Bench::new();
-    bench.ask(set(Retention::UNLIMITED.revisions(20))).unwrap();
+    let has_too_many = |bench: &Bench| bench.view(read::has_too_many_revisions).unwrap();
+    bench.ask(set(Retention::default().revisions(20))).unwrap();
     for revision in 2..=60 {
         bench.put("k", "v").unwrap();
-        assert_eq!(is_due(&bench), revision >= 22 && revision % 2 == 0, "{revision}");
-        if is_due(&bench) {
-            bench.ask(passed(1, 0)).unwrap();
-            assert_eq!(bench.machine.compacted(), revision - 20);
-        }
+        assert_eq!(has_too_many(&bench), revision >= 22, "{revision}");
     }
+
+    // The leader proposes these commands much more often than every five minutes.
+    let compacted = bench.machine.compacted();
+    bench.ask(passed(1, 10)).unwrap();
+    bench.ask(share(None, DiskPressure::None)).unwrap();
+    assert_eq!(bench.machine.compacted(), compacted);
+    assert!(!is_due(&bench));
+
+    bench.ask(Command::Retention(RetentionChange::LimitRevisions)).unwrap();
+    assert_eq!(bench.machine.compacted(), 40);
+    assert!(!has_too_many(&bench));
 }
 
 #[test]

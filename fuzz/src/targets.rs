@@ -307,7 +307,7 @@ fn lists() -> Vec<Vec<u8>> {
             Command::Compact { revision: 2 },
             Command::LeaseRevoke { id: 5 },
         ],
-        vec![Command::Put(put("a", "1")), Command::Undo(UndoRequest::new(2))],
+        vec![Command::Put(put("a", "1")), Command::undo(UndoRequest::new(2))],
     ];
 
     let proposal = |(seq, command)| Proposal {

@@ -67,6 +67,7 @@ impl KvService {
             self.etcd.reject_on_learner()?;
         }
         let client = self.etcd.client_of_sender(sender)?;
+        check_relist(&client, &request).map_err(status)?;
 
         // The size is known only after the read. A large response must fit into the budget.
         let read = || client.range_as::<K>(request.clone());
@@ -161,6 +162,23 @@ pub(super) enum RangeAnswer<K> {
     TooLarge(Box<LargeRange>),
 }
 
+/// Rejects a read of Kubernetes' keys from before a rollback that has cancelled their watches. A
+/// client could otherwise list them at the old revision, fail to watch from there, and start over
+/// indefinitely.
+///
+/// A member that has not applied the rollback yet still allows the read, as it would just before a
+/// compaction.
+fn check_relist(client: &LocalMember, request: &raft_kv::RangeRequest) -> Result<(), Error> {
+    let requested = request.revision;
+    if requested > 0
+        && let Some(compacted) = client.relist_revision(&request.range)?
+        && requested < compacted
+    {
+        return Err(Rejection::Compacted { requested, compacted }.into());
+    }
+    Ok(())
+}
+
 fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
     let bytes = |op_response: &TxnOpResponse| match op_response {
         TxnOpResponse::Range(range) => kvs_bytes(&range.kvs),
@@ -201,6 +219,7 @@ impl Kv for KvService {
             self.etcd.reject_on_learner()?;
         }
         let client = self.etcd.client_of(&identity)?;
+        check_relist(&client, &request).map_err(status)?;
 
         let budget = self.etcd.budget_for(&client);
 

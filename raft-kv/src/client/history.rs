@@ -110,6 +110,6 @@ impl Client {
     /// The [common errors](Self#errors) for writes also apply. If cancelled, it may still take
     /// effect.
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
-        self.command_for(Command::Undo(request)).await
+        self.command_for(Command::undo(request)).await
     }
 }

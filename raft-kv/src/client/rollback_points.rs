@@ -151,8 +151,14 @@ impl Client {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
         let point = point.to_owned();
         // The member fills in the author and the time.
-        let change =
-            PointChange::Rollback { point, prefix, author: String::new(), now: 0, secrets };
+        let change = PointChange::Rollback {
+            point,
+            prefix,
+            author: String::new(),
+            now: 0,
+            secrets,
+            kubernetes_prefix: None,
+        };
         client.command_for(Command::Point(change)).await
     }
 

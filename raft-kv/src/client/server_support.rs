@@ -13,7 +13,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
     AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
-    MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TransferCounts,
+    MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, Revision, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -45,6 +45,15 @@ pub enum AdminAction {
     reason = "a declared `Send` is not proved again by each caller; see `Opaque`"
 )]
 impl LocalMember {
+    /// Returns the revision up to which the etcd API must treat `range` as compacted, if any; see
+    /// [`Tuning::kubernetes_prefix`](crate::Tuning::kubernetes_prefix).
+    ///
+    /// # Errors
+    /// The errors that any read can return.
+    pub fn relist_revision(&self, range: &KeyRange) -> Result<Option<Revision>, Error> {
+        self.here.service()?.member.read(|view| raft_kv_store::read::relist_revision(view, range))
+    }
+
     /// Returns this member for requests that were received with `certificate`. The audit log names
     /// the certificate's node, and the requests count towards that node's share of the member's
     /// capacity. Once the node has been removed, they can no longer change anything.

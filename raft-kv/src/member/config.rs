@@ -228,6 +228,13 @@ pub struct Tuning {
     /// The quota in bytes, or 0 for no quota, for a program that reads it from its options, as etcd
     /// does. It is applied to the cluster at every start.
     pub quota: Option<u64>,
+    /// The prefix under which Kubernetes stores its objects, or `None` if it does not use this
+    /// cluster. The default is `/registry/`. It must be the same on all members.
+    ///
+    /// After a rollback or an undo has changed several keys with this prefix, the etcd API treats
+    /// their history as compacted, so that Kubernetes lists them again. [`Client`](crate::Client) is
+    /// not affected.
+    pub kubernetes_prefix: Option<String>,
 }
 
 setters!(Tuning {
@@ -247,6 +254,7 @@ setters!(Tuning {
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
     quota: impl Into<Option<u64>>,
+    kubernetes_prefix: impl Into<Option<String>>,
 });
 
 impl Tuning {
@@ -315,6 +323,7 @@ impl Default for Tuning {
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
             quota: None,
+            kubernetes_prefix: Some("/registry/".to_owned()),
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_net::MemoryPool;
@@ -30,6 +31,8 @@ pub(crate) struct Service {
     pub(crate) pool: Arc<MemoryPool>,
     /// Set if members can join without a token.
     pub(crate) peers: Option<Peers>,
+    /// See [`Tuning::kubernetes_prefix`](crate::Tuning::kubernetes_prefix).
+    pub(crate) kubernetes_prefix: Option<Bytes>,
     /// Limits the total size of the requests in progress.
     pub(crate) requests: RequestQueue,
     /// A separate queue for lease renewals, which must get through even while other requests wait.

@@ -426,11 +426,18 @@ impl Service {
             | Command::LeaseGrant { .. }
             | Command::SessionLeaseGrant { .. }
             | Command::LeaseRevoke { .. }
-            | Command::Undo(_)
+            | Command::Undo { .. }
             | Command::Noop => {}
             _ => {
                 return Err(Rejection::invalid("command", "clients can't send this command").into());
             }
+        }
+
+        // The state machine knows no member's settings, so the command carries this one.
+        if let Command::Point(PointChange::Rollback { kubernetes_prefix, .. })
+        | Command::Undo { kubernetes_prefix, .. } = &mut command
+        {
+            kubernetes_prefix.clone_from(&self.kubernetes_prefix);
         }
 
         // A read can safely be repeated. Storing its response would let readers use up disk space.

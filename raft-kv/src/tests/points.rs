@@ -158,6 +158,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
         author: "ann".into(),
         now,
         secrets: Default::default(),
+        kubernetes_prefix: None,
     };
     let reply = change(&nodes[0], rollback(name())).await.unwrap();
     let PointChangeResponse::RolledBack(done) = reply else { panic!("{reply:?}") };

@@ -284,6 +284,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .election_timeout(settings.election_timeout)
         .max_lag(settings.max_lag)
         .auth_token_ttl(settings.auth_token_ttl)
+        .kubernetes_prefix(settings.kubernetes_prefix.0.clone())
         .retention(settings.auto_compaction_retention)
         .quota(settings.compat.quota.map(|bytes| u64::try_from(bytes).unwrap_or(0)))
 }

@@ -142,8 +142,18 @@ impl StreamTask {
     async fn request(&mut self, request: WatchRequest) -> Result<(), StreamEnd> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                let start_revision = create.start_revision;
                 let response = self.create(create).await?;
-                self.send(response).await
+                let (id, is_rejected) = (response.watch_id, response.canceled);
+                self.send(response).await?;
+
+                if !is_rejected
+                    && start_revision > 0
+                    && let Some(oldest) = self.oldest_after_relist(id, start_revision)?
+                {
+                    self.end_as_compacted(id, oldest).await?;
+                }
+                Ok(())
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.cancel(cancel.watch_id, String::new()).await
@@ -235,6 +245,17 @@ impl StreamTask {
             *idle = false;
         }
 
+        let first_revision = match &batch {
+            WatchBatch::Changes(changes) => changes.first().map(|change| change.revision),
+            WatchBatch::Part(part) => Some(part.revision),
+            WatchBatch::Compacted(_) | WatchBatch::Progress(_) => None,
+        };
+        if let Some(revision) = first_revision
+            && let Some(oldest) = self.oldest_after_relist(id, revision)?
+        {
+            return self.end_as_compacted(id, oldest).await;
+        }
+
         match batch {
             WatchBatch::Changes(changes) => self.send_changes(id, changes, held).await,
             WatchBatch::Part(RevisionEvents { revision, events }) => {
@@ -246,6 +267,13 @@ impl StreamTask {
                 self.send(messages::watch_response(self.header_at(revision), id)).await
             }
         }
+    }
+
+    /// Checks whether the watcher `id` must not receive `revision`, because Kubernetes has to list
+    /// its objects again after a rollback. If so, returns the oldest revision that it may watch.
+    fn oldest_after_relist(&self, id: i64, revision: Revision) -> Result<Option<Revision>, Error> {
+        let relist = self.set.relist_revision(&self.watchers[&id].range)?;
+        Ok(relist.filter(|relist| revision <= *relist).map(|relist| relist + 1))
     }
 
     async fn send_changes(

@@ -396,7 +396,7 @@ fn weight(command: &Command) -> usize {
         Command::Put(request) => of_put(request),
         Command::Delete(request) => of_delete(request),
         Command::Txn(request) => of_txn(request).max(1),
-        Command::Undo(_) => WHOLE_ENTRY,
+        Command::Undo { .. } => WHOLE_ENTRY,
         _ => 1,
     }
 }
@@ -450,6 +450,7 @@ mod tests {
             author: String::new(),
             now: 1,
             secrets: Default::default(),
+            kubernetes_prefix: None,
         };
         let mut batcher = EntryBatcher::default();
         let commands = [Command::Noop, Command::Noop, Command::Point(rollback), Command::Noop];

@@ -124,7 +124,7 @@ impl Operator {
         };
         let newest = cluster.read(host, read::current_revision).unwrap_or_default();
         let undo = UndoRequest::new((newest - self.random.random_range(0..4)).max(2));
-        cluster.ask(host, Command::Undo(undo).into(), DEFAULT_REQUEST_TIMEOUT);
+        cluster.ask(host, Command::undo(undo).into(), DEFAULT_REQUEST_TIMEOUT);
         self.revoke_client(cluster, host);
     }
 

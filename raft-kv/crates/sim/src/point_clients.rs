@@ -121,7 +121,7 @@ impl PointClients {
                 let range = self.prefix().map_or(KeyRange::all(), KeyRange::prefix);
                 self.counts.add("requests to undo a revision", 1);
                 let undo = UndoRequest::new(revision.max(2)).range(range).overwrite_until(until);
-                OperationInput::Command(Command::Undo(undo))
+                OperationInput::Command(Command::undo(undo))
             }
             0..25 => {
                 let older = newest > 2 && self.random.random_bool(0.35);
@@ -161,6 +161,7 @@ impl PointClients {
                     author: "client".into(),
                     now: millis,
                     secrets: Default::default(),
+                    kubernetes_prefix: None,
                 })
             }
         })

@@ -134,7 +134,14 @@ impl Scenario {
         self.delete_all()?;
         self.fill()?;
         let secrets = Default::default();
-        let rollback = PointChange::Rollback { point: name, prefix: None, author, now: 2, secrets };
+        let rollback = PointChange::Rollback {
+            point: name,
+            prefix: None,
+            author,
+            now: 2,
+            secrets,
+            kubernetes_prefix: None,
+        };
         self.ask(Command::Point(rollback))?.ok();
 
         self.crash_rate = 0.0;

@@ -27,6 +27,7 @@ pub use crate::history::points::{
     PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space,
     schedules,
 };
+pub use crate::history::relist::relist_revision;
 pub use crate::history::retention::{
     has_too_many_revisions, history_usage, is_compaction_due, is_time_report_due,
 };

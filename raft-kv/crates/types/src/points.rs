@@ -68,6 +68,8 @@ pub enum PointChange {
         prefix: Option<Bytes>,
         /// How objects of the kind `secret` are treated.
         secrets: SecretRollback,
+        /// The prefix of Kubernetes' keys, if any, according to the member that received the request.
+        kubernetes_prefix: Option<Bytes>,
         /// Who requested it; also the author of the point that undoes the rollback.
         author: String,
         /// The time at the proposer, in milliseconds since 1970.
@@ -77,7 +79,7 @@ pub enum PointChange {
 wire_enum!(PointChange {
     1 => Create { name, at, expires, author, comment, now }, 2 => Remove { name },
     3 => SetSchedule(schedule), 4 => RemoveSchedule { name }, 5 => ExpirePoints { now },
-    6 => Rollback { point, prefix, secrets, author, now },
+    6 => Rollback { point, prefix, secrets, kubernetes_prefix, author, now },
 });
 
 /// How a rollback treats objects of the kind `secret`.

@@ -60,7 +60,7 @@ pub(crate) async fn preview_undo(
     request: UndoRequest,
     timeout: Duration,
 ) -> ServiceResult {
-    let undo = Command::Undo(request.clone());
+    let undo = Command::undo(request.clone());
     let disk_limit = member.runtime.disk_outlook().await?.limit;
 
     let preview = origin.read_latest(member, timeout, move |view, caller| {
@@ -77,7 +77,7 @@ pub(crate) async fn preview_undo(
 
                 // Check the undo as if its conflicts were accepted. The preview lists them, and the
                 // caller decides whether to overwrite them.
-                let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
+                let forced = Command::undo(request.clone().overwrite_until(preview.revision));
                 Ok(dry_run(view, caller, &forced, disk_limit)?.map(|()| preview))
             },
         )
@@ -95,7 +95,14 @@ pub(crate) async fn check_rollback(
 ) -> ServiceResult {
     let author = origin.author(member)?;
     let now = now_millis();
-    let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now, secrets });
+    let rollback = Command::Point(PointChange::Rollback {
+        point,
+        prefix,
+        author,
+        now,
+        secrets,
+        kubernetes_prefix: None,
+    });
 
     // Invalid arguments are reported first, as when the command is applied.
     raft_kv_store::validate(&rollback)?;

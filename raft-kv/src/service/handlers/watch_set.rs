@@ -141,6 +141,15 @@ impl WatchSet {
         self.service.member.read(raft_kv_store::read::compacted)
     }
 
+    /// The same as [`LocalMember::relist_revision`](crate::LocalMember::relist_revision). The result
+    /// is at least as recent as every batch that this set has returned.
+    ///
+    /// # Errors
+    /// The errors that any read can return.
+    pub fn relist_revision(&self, range: &KeyRange) -> Result<Option<Revision>, Error> {
+        self.service.member.read(|view| raft_kv_store::read::relist_revision(view, range))
+    }
+
     /// Checks whether the set's caller may watch these keys now.
     ///
     /// # Errors

@@ -667,6 +667,7 @@ fn new_service(
         member: member.clone(),
         ca,
         peers,
+        kubernetes_prefix: tuning.kubernetes_prefix.clone().map(Into::into),
         memory: tuning.memory,
         requests: RequestQueue::new(tuning.memory),
         renewals: RequestQueue::new(tuning.memory),

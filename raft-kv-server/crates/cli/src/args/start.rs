@@ -160,6 +160,10 @@ pub struct Settings {
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub watch_progress_notify_interval: Duration,
+    /// Prefix under which Kubernetes stores its objects, or `off`. Kubernetes is made to list them
+    /// again after a rollback. Must be the same on all members
+    #[arg(long, value_name = "PREFIX", default_value = "/registry/")]
+    pub kubernetes_prefix: KubernetesPrefix,
     /// Time after which an unused authentication token expires, at least 1s
     #[arg(long, value_name = "TIME", value_parser = parse_auth_token_ttl, default_value = "12h")]
     pub auth_token_ttl: Duration,
@@ -228,6 +232,23 @@ pub struct SignerArgs {
     /// Argument for the external signer; can be repeated
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     pub external_signer_arg: Vec<String>,
+}
+
+/// The prefix of Kubernetes' keys, or `None` if they get no special treatment.
+#[derive(Debug, Clone)]
+pub struct KubernetesPrefix(pub Option<String>);
+
+impl std::str::FromStr for KubernetesPrefix {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "off" => Ok(Self(None)),
+            // kube-apiserver adds the slash if its `--etcd-prefix` has none.
+            _ if !text.starts_with('/') => Err("expected a prefix that starts with /, or `off`"),
+            _ => Ok(Self(Some(text.to_owned()))),
+        }
+    }
 }
 
 /// The listen address of the etcd API, or `None` if it is off.

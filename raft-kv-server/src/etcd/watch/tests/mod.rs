@@ -5,6 +5,7 @@ mod concurrency;
 mod large_revisions;
 mod model;
 mod protocol;
+mod relist;
 mod scale;
 mod tokens;
 mod transport;

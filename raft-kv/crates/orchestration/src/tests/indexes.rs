@@ -62,6 +62,7 @@ async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
                 author: String::new(),
                 now: 1,
                 secrets: Default::default(),
+                kubernetes_prefix: None,
             };
             Ok(orch.store().bench().ask(Command::Point(change)).map(drop)?)
         }

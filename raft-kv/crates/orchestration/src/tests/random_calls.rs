@@ -461,6 +461,7 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                     author: String::new(),
                     now: 1,
                     secrets: Default::default(),
+                    kubernetes_prefix: None,
                 };
                 let rolled = point(&world, change);
                 prop_assert_eq!(rolled.is_ok(), at_point.is_some());

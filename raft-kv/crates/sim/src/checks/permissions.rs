@@ -167,7 +167,7 @@ impl PermissionCheck {
                 let range = point_range(prefix.as_ref());
                 reads(&range) && writes(&range)
             }
-            Command::Undo(request) => reads(&request.range) && writes(&request.range),
+            Command::Undo { request, .. } => reads(&request.range) && writes(&request.range),
             Command::LeaseRevoke { id } => self.may_end(name, *id),
             Command::LeaseGrant { .. } | Command::Noop => true,
             Command::Compact { .. } | Command::Point(PointChange::Create { .. }) => everything,
@@ -218,7 +218,7 @@ fn is_administrative(command: &Command) -> bool {
             | Command::LeaseGrant { .. }
             | Command::SessionLeaseGrant { .. }
             | Command::LeaseRevoke { .. }
-            | Command::Undo(_)
+            | Command::Undo { .. }
             | Command::Noop
             | Command::Point(PointChange::Create { .. } | PointChange::Rollback { .. })
     )

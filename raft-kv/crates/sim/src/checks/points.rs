@@ -508,6 +508,7 @@ mod tests {
             author: String::new(),
             now: 2000,
             secrets: Default::default(),
+            kubernetes_prefix: None,
         }
     }
 

@@ -251,7 +251,7 @@ fn replay(
             }
             (None, position) if undos.made.contains_key(&at) => {
                 // `super::undo` checks which keys it changes.
-                let undo = OperationInput::Command(Command::Undo(undos.made[&at].clone()));
+                let undo = OperationInput::Command(Command::undo(undos.made[&at].clone()));
                 if position.is_some_and(|position| history[*position].input != undo)
                     || !model.repeat(change)
                 {
@@ -612,6 +612,7 @@ mod tests {
             author: String::new(),
             now: 1,
             secrets: Default::default(),
+            kubernetes_prefix: None,
         };
         let response = CommandResponse::Point(PointChangeResponse::RolledBack(done.clone()));
         let input = OperationInput::Command(Command::Point(change.clone()));

@@ -314,7 +314,7 @@ fn takes_space(command: &Command) -> bool {
     }
 
     match command {
-        Command::Undo(_)
+        Command::Undo { .. }
         | Command::Put(_)
         | Command::LeaseGrant { .. }
         | Command::Point(PointChange::Create { .. }) => true,

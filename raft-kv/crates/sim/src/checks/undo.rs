@@ -29,7 +29,7 @@ fn version_after(event: &Event) -> Option<&KeyValue> {
 impl UndoCheck {
     /// Records a proposal that was committed for the first time.
     pub fn committed(&mut self, proposal: &Proposal) {
-        if let Command::Undo(request) = &proposal.command {
+        if let Command::Undo { request, .. } = &proposal.command {
             self.requests.insert(proposal.request, request.clone());
         }
     }

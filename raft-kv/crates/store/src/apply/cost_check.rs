@@ -36,7 +36,7 @@ const FEW_VALUES: usize = 16;
 pub fn depends_on_keys(command: &Command) -> bool {
     match command {
         Command::Delete(request) => !request.range.is_single(),
-        Command::LeaseRevoke { .. } | Command::Undo(_) => true,
+        Command::LeaseRevoke { .. } | Command::Undo { .. } => true,
         Command::Txn(request) => values_read(request) > FEW_VALUES,
         Command::Point(_) => command.must_apply_alone(),
         _ => false,
@@ -182,7 +182,7 @@ fn measure(
             let revisions = (load_meta(view, meta::REVISION)?, load_meta(view, meta::COMPACTED)?);
             txn::measure(view, request, revisions, &mut budget)?;
         }
-        Command::Undo(request) => return undo::cost(view, request, is_limited),
+        Command::Undo { request, .. } => return undo::cost(view, request, is_limited),
         Command::LeaseRevoke { id } => {
             for key in lease::attached(view, *id, b"") {
                 key?;

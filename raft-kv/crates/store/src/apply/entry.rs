@@ -87,7 +87,7 @@ fn apply_proposal(
     proposal: &Proposal,
 ) -> Result<ProposalResult, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
-    if let Command::Undo(_) = command {
+    if let Command::Undo { .. } = command {
         // An undo reads the history record of a revision, which may belong to this same entry.
         batch.write_history();
     }
@@ -322,7 +322,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
             Ok(CommandResponse::Done)
         }
         Command::Retention(change) => retention::change(batch, change),
-        Command::Undo(request) => undo::undo(batch, request),
+        Command::Undo { request, kubernetes_prefix } => {
+            undo::undo(batch, request, kubernetes_prefix.as_ref())
+        }
         // `apply_entry` executes the step, because its result belongs to the job's own request.
         Command::ContinueJob => Ok(CommandResponse::Done),
     }

@@ -272,7 +272,7 @@ impl UserAccess<'_> {
             // Keeping history affects all users, as compaction does.
             Command::Point(_) => self.everything(),
             // This must not depend on the keys of the revision, or a rejection would reveal them.
-            Command::Undo(UndoRequest { range, .. }) => {
+            Command::Undo { request: UndoRequest { range, .. }, .. } => {
                 self.read.cover(range) && self.write.cover(range)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,

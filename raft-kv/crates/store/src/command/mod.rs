@@ -8,6 +8,7 @@ pub mod validate;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
     AlarmRequest, AuthChange, BackupReport, ClusterVersion, DeleteRequest, DeleteResponse,
@@ -84,7 +85,7 @@ pub enum Command {
     /// Removes a manager's fence, so that any term can acquire it.
     ResetFence {
         /// The key of the fence.
-        key: bytes::Bytes,
+        key: Bytes,
     },
     /// Records that a backup was made, or that an archiver has failed.
     RecordBackup(BackupReport),
@@ -105,7 +106,12 @@ pub enum Command {
         counted: Vec<(NodeId, Incarnation)>,
     },
     /// Reverts the changes of a revision.
-    Undo(UndoRequest),
+    Undo {
+        /// The revision and the keys.
+        request: UndoRequest,
+        /// The prefix of Kubernetes' keys, if any, according to the member that received the request.
+        kubernetes_prefix: Option<Bytes>,
+    },
     /// Executes the next step of the running job, such as a large rollback. Has no effect if there
     /// is no job. Proposed by the leader.
     ContinueJob,
@@ -123,7 +129,7 @@ wire_enum!(Command {
     11 => Auth(change), 12 => Alarm(request),
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
     21 => RecordIncarnation { id, incarnation }, 22 => RaiseClusterVersion { to, counted },
-    23 => Undo(request), 24 => Retention(change),
+    23 => Undo { request, kubernetes_prefix }, 24 => Retention(change),
     28 => SessionLeaseGrant { id, ttl },
     29 => ResetFence { key }, 30 => RecordBackup(report), 31 => ContinueJob,
     #[cfg(any(test, feature = "test-hooks"))]
@@ -209,6 +215,11 @@ wire_enum!(CommandResponse {
 });
 
 impl Command {
+    /// Creates an undo as a client sends it. The receiving member adds its settings.
+    pub fn undo(request: UndoRequest) -> Self {
+        Self::Undo { request, kubernetes_prefix: None }
+    }
+
     /// Returns the bytes that the command is charged in queues and towards the limit on the size of
     /// a request: its encoded length, plus [`TXN_OP_OVERHEAD_BYTES`] for each part of a transaction.
     pub fn size(&self) -> usize {

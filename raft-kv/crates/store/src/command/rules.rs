@@ -39,7 +39,7 @@ impl Command {
             // Versions that a new point keeps cannot be removed, whereas a rollback may free space.
             Self::Put(_)
             | Self::Txn(_)
-            | Self::Undo(_)
+            | Self::Undo { .. }
             | Self::Point(PointChange::Create { .. }) => {
                 CommandRules { may_need_space: true, ..KEYS }
             }

@@ -49,7 +49,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::ResetFence { key } => super::field_limits::key_len(key),
         Command::Auth(change) => crate::auth::validate(change),
         Command::Point(change) => crate::history::points::validate(change),
-        Command::Undo(request) => crate::history::undo::validate(request),
+        Command::Undo { request, .. } => crate::history::undo::validate(request),
         Command::Retention(
             RetentionChange::Set(retention) | RetentionChange::Options { retention, .. },
         ) => retention.validate(),

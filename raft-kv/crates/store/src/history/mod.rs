@@ -9,6 +9,7 @@ pub(crate) mod gaps;
 pub(crate) mod key_history;
 pub(crate) mod points;
 pub(crate) mod raise_revision;
+pub(crate) mod relist;
 pub(crate) mod retention;
 pub(crate) mod retention_record;
 pub(crate) mod step_size;

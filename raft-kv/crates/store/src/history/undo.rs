@@ -15,6 +15,7 @@ use raft_kv_types::{
 use super::authors::AuthorReader;
 use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, with_value};
 use super::points::{VersionPair, differing, restore_key};
+use super::relist::{is_kubernetes_key, note_reverted};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::too_many_changes;
@@ -252,7 +253,11 @@ pub fn cost(
 }
 
 /// Executes a validated undo.
-pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
+pub fn undo(
+    batch: &mut ApplyBatch,
+    request: &UndoRequest,
+    kubernetes_prefix: Option<&Bytes>,
+) -> Result<CommandResponse, ApplyError> {
     let revisions = Revisions::new(batch.state.compacted, batch.state.revision);
     let steps = plan(batch.view(), revisions, request, batch.command.is_limited)?.steps;
 
@@ -265,6 +270,9 @@ pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
         }
         .into());
     }
+
+    let of_kubernetes = steps.iter().filter(|step| is_kubernetes_key(&step.key, kubernetes_prefix));
+    note_reverted(batch, batch.next(), kubernetes_prefix, of_kubernetes.count() as u64);
 
     let keys = steps.len() as u64;
     for UndoStep { key, versions, .. } in steps {

@@ -76,6 +76,8 @@ pub struct Rollback {
     pub target: Revision,
     pub prefix: Bytes,
     pub secrets: SecretRollback,
+    /// The prefix of Kubernetes' keys; see [`relist`](crate::history::relist).
+    pub kubernetes_prefix: Option<Bytes>,
     /// The highest key that the current pass has processed; empty before its first step.
     pub last_key: Bytes,
     pub plan: RollbackPlan,
@@ -83,8 +85,20 @@ pub struct Rollback {
     pub compared: u64,
     /// The keys that the second pass has left unchanged although they differ.
     pub kept: KeptCounts,
+    /// The number of Kubernetes' keys that the second pass has restored.
+    pub kubernetes_keys: u64,
 }
-wire_struct!(Rollback { target, prefix, secrets, last_key, plan, compared, kept });
+wire_struct!(Rollback {
+    target,
+    prefix,
+    secrets,
+    kubernetes_prefix,
+    last_key,
+    plan,
+    compared,
+    kept,
+    kubernetes_keys
+});
 
 /// The findings of a rollback's first pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

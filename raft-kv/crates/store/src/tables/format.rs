@@ -81,6 +81,9 @@ meta_keys! {
     JOB: History = b"job";
     /// The [revisions that were skipped](crate::history::gaps); absent until there are any.
     GAPS: History = b"gaps";
+    /// The last revision after which Kubernetes must [list again](crate::history::relist); absent
+    /// until there is one.
+    RELIST: History = b"relist";
 }
 
 /// The prefix of the schedules in [`Table::Points`].

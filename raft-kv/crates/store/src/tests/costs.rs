@@ -345,8 +345,8 @@ fn one_request_of_a_user_changes_few_keys() {
     bench.ask(all).unwrap();
     let undo = UndoRequest::new(bench.machine.revision());
     assert_too_many(cost(bench, &user, &points::create("p", Some(undo.revision - 1), 1)));
-    assert_rejected(bench, Command::Undo(undo.clone()));
-    let part = Command::Undo(undo.range(first(100)));
+    assert_rejected(bench, Command::undo(undo.clone()));
+    let part = Command::undo(undo.range(first(100)));
     assert_eq!(bench.ask(by_caller(user, part)), Ok(CommandResponse::Undone { keys: 100 }));
 }
 

@@ -76,8 +76,14 @@ fn a_rollback_needs_room_and_reserves_it_until_it_ends() {
     bench.ask(Command::Delete(DeleteRequest::prefix("k/"))).unwrap();
 
     let (prefix, secrets) = (Some(bytes("k/")), SecretRollback::default());
-    let rollback =
-        Command::Point(PointChange::Rollback { point: name, prefix, author, now: 2, secrets });
+    let rollback = Command::Point(PointChange::Rollback {
+        point: name,
+        prefix,
+        author,
+        now: 2,
+        secrets,
+        kubernetes_prefix: None,
+    });
     set_room(&mut bench, 1000, 1 << 30);
     let needed = needed_room(&mut bench, &rollback);
     let dry_run = bench.view(|view| read::dry_run(view, &rollback, bench.disk_limit)).unwrap();

@@ -26,7 +26,7 @@ pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Proposal {
 }
 
 fn undo(revision: Revision) -> Command {
-    Command::Undo(UndoRequest::new(revision))
+    Command::undo(UndoRequest::new(revision))
 }
 
 /// All pages of a history.
@@ -171,7 +171,7 @@ fn an_undo_respects_the_quota_and_leaves_objects_alone() {
     let mut bench = Bench::new();
     apply(&mut bench, [put("a", "long value"), put("_rk/o/x/1", "1"), delete(KeyRange::all())]);
     assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("rollback to 3 --prefix _rk/o"));
-    let only_a = Command::Undo(UndoRequest::new(4).range(KeyRange::key("a")));
+    let only_a = Command::undo(UndoRequest::new(4).range(KeyRange::key("a")));
     bench.ask(Command::Quota { bytes: Some(5) }).unwrap();
     assert!(matches!(bench.ask(only_a.clone()), Err(Rejection::QuotaExceeded { .. })));
     bench.ask(Command::Quota { bytes: None }).unwrap();
@@ -192,7 +192,7 @@ pub(super) fn with_user() -> Bench {
 }
 
 fn undo_key(revision: Revision, key: &'static str) -> Command {
-    Command::Undo(UndoRequest::new(revision).range(KeyRange::key(key)))
+    Command::undo(UndoRequest::new(revision).range(KeyRange::key(key)))
 }
 
 /// Whether an undo is denied for a range that the user may not write, whichever keys the revision
@@ -268,7 +268,7 @@ fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
         (0..160).map(|key| put(&format!("k{key}"), "")).chain([delete(KeyRange::all())]),
     );
     let cost = |range| {
-        let undo = Command::Undo(UndoRequest::new(162).range(range));
+        let undo = Command::undo(UndoRequest::new(162).range(range));
         bench.view(|view| read::check_cost(view, &Caller::Internal, &undo)).unwrap().unwrap()
     };
     assert_eq!([cost(KeyRange::key("k99")), cost(KeyRange::prefix("k99"))], [Some(1), Some(11)]);
@@ -513,7 +513,7 @@ fn command(action: &Action, revision: Revision) -> Command {
         Action::Delete(first, many) => delete(KeyRange::span(key(*first), key(first + many))),
         Action::Undo(back, until, only) => {
             let range = only.map_or(KeyRange::all(), |only| KeyRange::key(key(only)));
-            Command::Undo(
+            Command::undo(
                 UndoRequest::new(revision + 1 - back)
                     .overwrite_until(revision + 1 - back + until)
                     .range(range),
@@ -567,7 +567,7 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
                     }
                     state = model.states[&done.to].clone();
                 }
-                (Command::Undo(request), result) => {
+                (Command::Undo { request, .. }, result) => {
                     let expected = model.undo(request, compacted, now);
                     assert_eq!(
                         result.is_ok(),

@@ -149,7 +149,7 @@ impl Model {
                 }
                 Ok(CommandResponse::Done)
             }
-            Command::Point(_) | Command::Undo(_) => {
+            Command::Point(_) | Command::Undo { .. } => {
                 unreachable!("points and the history have models of their own")
             }
             Command::Auth(_) | Command::Alarm(_) => {

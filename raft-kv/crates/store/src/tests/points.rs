@@ -698,6 +698,7 @@ pub fn rollback(point: &str, prefix: Option<Bytes>, now: i64) -> Command {
         author: "ann".into(),
         now,
         secrets: Default::default(),
+        kubernetes_prefix: None,
     })
 }
 

@@ -229,6 +229,7 @@ fn undo_points_are_limited_for_each_author() {
                 author,
                 now: 5,
                 secrets: Default::default(),
+                kubernetes_prefix: None,
             }))
             .unwrap();
         undo_point_name(bench.machine.revision())

@@ -118,7 +118,7 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
     match operation {
         Operation::Rollback => effect_of(class, ask(rollback("p", None, 2))),
         Operation::Undo => effect_of(class, |bench| {
-            let undo = Command::Undo(UndoRequest::new(bench.machine.revision()));
+            let undo = Command::undo(UndoRequest::new(bench.machine.revision()));
             // An undo also fails if it would keep every key of its revision.
             let is_kept = |why: &Rejection| why.to_string().contains("restores only data");
             bench.ask(undo).map(drop).or_else(|why| if is_kept(&why) { Ok(()) } else { Err(why) })

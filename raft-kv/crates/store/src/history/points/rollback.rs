@@ -2,8 +2,8 @@
 //!
 //! A rollback rewinds neither the log nor the revision. It creates one new revision, in which each
 //! key that has changed since a point returns to the value that it had at that point. Watchers
-//! therefore see ordinary events. The rollback also adds a point for the state before it, so that
-//! it can be undone for seven days.
+//! therefore see ordinary events, unless they [belong to Kubernetes](crate::history::relist). The
+//! rollback also adds a point for the state before it, so that it can be undone for seven days.
 //!
 //! A rollback is a [job](crate::job) that makes two passes over the changed keys. The first pass
 //! only counts them, to check the space and to choose the revision. The second pass restores them.
@@ -26,6 +26,7 @@ use super::stolen_secrets::check_stolen_secrets;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
+use crate::history::relist::{is_kubernetes_key, note_reverted};
 use crate::job::record::{Rollback, RollbackPlan, StagedRevision, Work};
 use crate::limits::{APPLY_STEP_BYTES, RESTORE_STEP_KEYS, UNDO_POINT_LIFETIME};
 use crate::{mutation, quota, trust};
@@ -35,7 +36,7 @@ pub(super) fn start(
     batch: &mut ApplyBatch,
     change: &PointChange,
 ) -> Result<CommandResponse, ApplyError> {
-    let PointChange::Rollback { point, prefix, secrets, .. } = change else {
+    let PointChange::Rollback { point, prefix, secrets, kubernetes_prefix, .. } = change else {
         unreachable!("the caller passes only rollbacks");
     };
     let point = known(batch.view(), point)?;
@@ -47,8 +48,13 @@ pub(super) fn start(
     let stolen_keys = trust::sealing(batch.view())?.stolen_object_keys;
     check_stolen_secrets(batch.view(), change, stolen_keys)?;
 
-    let target = point.revision;
-    let rollback = Rollback { target, prefix, secrets: *secrets, ..Rollback::default() };
+    let rollback = Rollback {
+        target: point.revision,
+        prefix,
+        secrets: *secrets,
+        kubernetes_prefix: kubernetes_prefix.clone(),
+        ..Rollback::default()
+    };
     batch.start_job(Work::Rollback(rollback))
 }
 
@@ -70,12 +76,15 @@ pub fn step(
         return Ok(None);
     }
 
+    let revision = batch.state.revision;
+    note_reverted(batch, revision, rollback.kubernetes_prefix.as_ref(), rollback.kubernetes_keys);
+
     // If no key was restored, there is no new revision and nothing to undo.
     let events = staged.summary.events();
     let undo = (events > 0).then(|| create_undo_point(batch, change, rollback)).transpose()?;
     Ok(Some(PointChangeResponse::RolledBack(RollbackResult {
         to: rollback.target,
-        revision: batch.state.revision,
+        revision,
         compared: rollback.compared,
         events,
         kept: rollback.kept,
@@ -137,6 +146,8 @@ fn restore_keys(
             continue;
         }
         if versions.is_rolled_back() {
+            let is_of_kubernetes = is_kubernetes_key(&key, rollback.kubernetes_prefix.as_ref());
+            rollback.kubernetes_keys += u64::from(is_of_kubernetes);
             restore_key(batch, key, versions)?;
         } else {
             // For example, the key has a lease, or holds what a worker has observed.

@@ -227,6 +227,7 @@ def show_tasks(page):
     shows(page, "before-back")
     click(page, "Preview the rollback")
     shows(page, "service web")
+    shows(page, "last changed by client root")
     rollback_points(page)
     visit(page, "Tasks and state")
     click(page, "web")

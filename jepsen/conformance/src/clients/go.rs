@@ -40,7 +40,7 @@ pub fn rollback(setting: &ClientTestConfig) -> Result<usize, String> {
     let line = client.next_message("waiting for a rollback to")?;
     let revision = line.split_whitespace().next_back().ok_or("the line has no revision")?;
     server.cluster.run_json(0, &["rollback", "point", "create", "good", "--rev", revision])?;
-    server.cluster.run_json(0, &["rollback", "to", "good"])?;
+    server.cluster.run_json(0, &["rollback", "to", "good", "--all"])?;
     client.next_message("each watch got all events")?;
     Ok(1)
 }

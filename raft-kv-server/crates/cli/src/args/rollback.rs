@@ -80,9 +80,13 @@ pub struct RollbackToArgs {
     /// State to return to: the name of a rollback point, a time such as 10m (ten minutes ago) or
     /// 2026-11-22T10:00:00Z, or a revision
     pub target: String,
-    /// Prefix of the keys to include [default: all keys]
+    /// Prefix of the keys to roll back. Either this or --all is required, unless the rollback point
+    /// covers only one prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
+    /// Roll back the keys of every program that uses the cluster
+    #[arg(long, conflicts_with = "prefix")]
+    pub all: bool,
     /// Preview the rollback: list the keys that would change, with their current and restored
     /// values, and the keys that would be left unchanged
     #[arg(long)]

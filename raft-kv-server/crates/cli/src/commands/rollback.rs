@@ -15,7 +15,7 @@ use raft_kv::{Client, Error, KeyRange, KeyValue};
 use serde::Serialize;
 
 use super::moment::given_revision;
-use super::rollback_target::{Target, unknown_point};
+use super::rollback_target::{RevertedAuthors, Target, unknown_point};
 use crate::args::{RollbackArgs, RollbackCommand, RollbackPointCommand, RollbackToArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
@@ -181,14 +181,8 @@ async fn roll_back(
 
     // A time is resolved only here, so the rollback returns to the state that was previewed.
     let target = Target::parse(&client, &args.target, &prefix).await?;
-    if let Target::Point(point) = &target
-        && prefix.is_empty()
-        && !point.prefix().is_empty()
-    {
-        output.advise(&format!(
-            "this point has only the prefix {}; other keys stay as they are",
-            escape(&point.prefix())
-        ));
+    if prefix.is_empty() {
+        check_scope(&target, args, output)?;
     }
 
     if args.dry_run {
@@ -208,7 +202,13 @@ async fn roll_back(
 
     let client = args.reason.of(client);
     let result = follow(&client, target.roll_back(&client, &prefix, secrets), output).await?;
-    let scope = if prefix.is_empty() { String::new() } else { prefix_option(&prefix) };
+    let scope = if args.all {
+        " --all".to_owned()
+    } else if prefix.is_empty() {
+        String::new()
+    } else {
+        prefix_option(&prefix)
+    };
     output.print(
         || RollbackJson { point: target.point_name(), done: &result },
         || {
@@ -229,6 +229,25 @@ async fn roll_back(
                 }
         },
     )
+}
+
+/// Checks a rollback for which no prefix was given. Programs that share the cluster must not be
+/// rolled back by accident, for example because a shell variable is empty.
+fn check_scope(target: &Target, args: &RollbackToArgs, output: &mut Output) -> Result<(), Failure> {
+    match target {
+        Target::Point(point) if !point.prefix().is_empty() => {
+            let prefix = escape(&point.prefix());
+            output.advise(&format!(
+                "this point has only the prefix {prefix}; other keys stay as they are"
+            ));
+            Ok(())
+        }
+        _ if args.all => Ok(()),
+        _ => Err(Failure::usage(
+            "no keys were selected; add --prefix to roll back one program's keys, or --all to roll \
+             back the keys of every program that uses the cluster",
+        )),
+    }
 }
 
 /// Waits for a rollback, and shows its progress on a terminal. If its outcome is unknown, the error
@@ -340,6 +359,7 @@ async fn preview(
     let max_listed = if is_dry_run { u64::MAX } else { MAX_PROMPT_KEYS };
     let mut listed = 0;
     let mut hidden = 0;
+    let mut authors = RevertedAuthors::default();
 
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
@@ -349,6 +369,7 @@ async fn preview(
                 continue;
             }
 
+            authors.add(difference);
             if !output.json() && is_index_key(&difference.key) {
                 hidden += 1;
                 continue;
@@ -368,11 +389,6 @@ async fn preview(
                 output.print(|| kept_json(kept), || kept_text(kept))?;
             }
         }
-
-        // Counting is much faster, but the cluster's counts include the secrets that are kept.
-        if listed > max_listed && secrets != SecretRollback::Keep {
-            pages.request = pages.request.map(|request| request.count_only(true));
-        }
     }
 
     let omitted = if listed > max_listed {
@@ -380,6 +396,8 @@ async fn preview(
     } else {
         hidden_note(hidden)
     };
+    let by_author: String =
+        authors.lines().iter().map(|line| format!("would revert {line}\n")).collect();
     let ending = if is_dry_run { "; nothing was changed" } else { "" };
     let from = pages.current_revision;
     let to = pages.point_revision;
@@ -394,6 +412,7 @@ async fn preview(
         || PreviewJson { counts, from, to },
         || {
             omitted
+                + &by_author
                 + &kept_summary("would keep", kept)
                 + &format!(
                     "would create {deleted}, change {changed} and delete {created} to return to \

@@ -1,18 +1,28 @@
-//! The state that a rollback returns to, for the command line and the console.
+//! The state that a rollback returns to, and the authors whom it affects, for the command line and
+//! the console.
 //!
 //! The cluster can roll back only to a rollback point. To return to any other revision, this module
 //! creates a temporary point for it.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv::history::{Moment, NewPoint, RollbackPoint, RollbackResult, SecretRollback};
+use raft_kv::history::{
+    KeyChange, Moment, NewPoint, RollbackPoint, RollbackResult, SecretRollback,
+};
 use raft_kv::limits::ROLLBACK_TIMEOUT;
 use raft_kv::{Client, Error, KeyRange, Revision};
 
 use super::moment::revision_of;
 use crate::args::parse_moment;
+use crate::bytes_arg::escape;
 use crate::failure::Failure;
+use crate::output::text::count;
+
+/// Maximum number of authors that a preview names.
+const MAX_NAMED_AUTHORS: usize = 20;
 
 /// A state that can be rolled back to.
 pub enum Target {
@@ -96,6 +106,38 @@ impl Target {
         // Only administrators can remove points. If this fails, the point expires.
         let _ = client.remove_point(&name).await;
         Ok(result?.1)
+    }
+}
+
+/// Counts the keys of a rollback by the author of their last change. This shows an operator which
+/// programs the rollback affects, even if there are too many keys to list.
+#[derive(Default)]
+pub struct RevertedAuthors(BTreeMap<String, u64>);
+
+impl RevertedAuthors {
+    pub fn add(&mut self, change: &KeyChange) {
+        let author = match &change.by {
+            Some(by) => escape(by.author.to_string().as_bytes()),
+            None => "an unknown author".to_owned(),
+        };
+        *self.0.entry(author).or_default() += 1;
+    }
+
+    /// Describes the authors, starting with the author of the most keys. An example of a line is "3
+    /// keys last changed by member n1".
+    pub fn lines(&self) -> Vec<String> {
+        let line = |author: &str, keys| format!("{} last changed by {author}", count(keys, "key"));
+
+        let mut authors = Vec::from_iter(&self.0);
+        authors.sort_by_key(|(_, keys)| Reverse(**keys));
+        let (named, others) = authors.split_at(authors.len().min(MAX_NAMED_AUTHORS));
+
+        let mut lines: Vec<_> = named.iter().map(|(author, keys)| line(author, **keys)).collect();
+        if !others.is_empty() {
+            let keys = others.iter().map(|(_, keys)| **keys).sum();
+            lines.push(line(&count(others.len() as u64, "other author"), keys));
+        }
+        lines
     }
 }
 

@@ -17,7 +17,7 @@ use super::changes::{Authors, MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
-use crate::commands::rollback_target::Target;
+use crate::commands::rollback_target::{RevertedAuthors, Target};
 use crate::failure::Failure;
 use crate::output::state_keys::is_hidden;
 use crate::output::text::count;
@@ -280,10 +280,12 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let mut next = None;
     let mut seen = 0;
     let mut kept = KeptCounts::default();
+    let mut authors = RevertedAuthors::default();
     for _ in 0..MAX_REQUESTS {
         let (_, page) = console.client.diff(request.clone().page(next)).await?;
         keys += page.changes.len() as u64;
         kept = kept.plus(page.counts.kept);
+        page.changes.iter().for_each(|change| authors.add(change));
         changes.extend(page.changes.into_iter().take(MAX_CHANGES - changes.len()));
         next = page.next;
         seen = page.from;
@@ -314,6 +316,10 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
                 p { "There is nothing to roll back." }
             } @else {
                 h2 { "This changes " @if next.is_some() { "at least " } (count(keys, "key")) }
+                ul { @for line in authors.lines() { li { (line) } } }
+                @if next.is_some() {
+                    p { "The remaining keys may have other authors. To see all of them, run " code { "raft-kv rollback to" } " with " code { "--dry-run" } "." }
+                }
                 .bar {
                     (input("Reason", "reason", &format!("rollback from revision {revision}"), ""))
                     button.danger formmethod="post" { "Roll back " (scope.name()) }

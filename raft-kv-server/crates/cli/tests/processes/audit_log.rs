@@ -16,7 +16,7 @@ fn every_member_logs_a_change_with_its_author() {
         (&["token", "create", "manager"], "token-create"),
         (&["compact", &revision], "compact"),
         (&["rollback", "point", "create", "p"], ""),
-        (&["rollback", "to", "p"], "rollback"),
+        (&["rollback", "to", "p", "--all"], "rollback"),
         (&["member", "rm", "three", "--force"], "member-rm-request"),
     ] {
         laptop.cli(&addr, args).assert_success();

@@ -287,7 +287,7 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
         let output = text(args);
         assert!(output.contains("replicas: 3 -> 5") && !output.contains("_rk/oi/"), "{output}");
     }
-    let output = text(&["rollback", "to", "three", "--dry-run"]);
+    let output = text(&["rollback", "to", "three", "--all", "--dry-run"]);
     assert!(output.contains(r#"{"replicas":3}"#) && !output.contains("_rk/oi/"), "{output}");
 }
 

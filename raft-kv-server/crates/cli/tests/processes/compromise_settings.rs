@@ -165,9 +165,12 @@ fn take_back(setting: &[Feature]) {
     cli(&["state", "update", "secret", "db", "--spec", "-", "--label", "a=b"]).assert_success();
     cli(&["state", "rollback", "secret", "db", "--to", &good])
         .assert_fails(1, &["before a key compromise"]);
-    cli(&["rollback", "to", "nightly"]).assert_fails(1, &["compromise: db;"]);
-    assert_eq!(cli(&["rollback", "to", "nightly", "--keep-secrets"]).json()["events"], 1);
-    assert_eq!(cli(&["rollback", "to", "nightly", "--revert-secrets"]).json()["events"], 2);
+    cli(&["rollback", "to", "nightly", "--all"]).assert_fails(1, &["compromise: db;"]);
+    assert_eq!(cli(&["rollback", "to", "nightly", "--all", "--keep-secrets"]).json()["events"], 1);
+    assert_eq!(
+        cli(&["rollback", "to", "nightly", "--all", "--revert-secrets"]).json()["events"],
+        2
+    );
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     manager.acquire(&member, "", 5).unwrap();
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     manager.acquire(&member, "", 6).unwrap();
-    assert_eq!(member.cli(&["rollback", "to", "p"]).json()["kept"]["control"], 1);
+    assert_eq!(member.cli(&["rollback", "to", "p", "--all"]).json()["kept"]["control"], 1);
     member
         .cli(&["undo", &member.revision().to_string()])
         .assert_fails(1, &["fences or index definitions"]);

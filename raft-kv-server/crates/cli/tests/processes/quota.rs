@@ -71,7 +71,7 @@ fn a_dry_run_is_rejected_like_the_real_command() {
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     let shortened = member.put("key", "short").to_string();
     member.cli(&["quota", "set", "10"]).assert_success();
-    for args in [&["rollback", "to", "p"][..], &["undo", &shortened]] {
+    for args in [&["rollback", "to", "p", "--all"][..], &["undo", &shortened]] {
         for option in [&["--dry-run"][..], &[]] {
             member.cli(&[args, option].concat()).assert_fails(1, &["the quota of 10"]);
         }

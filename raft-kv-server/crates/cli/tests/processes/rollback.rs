@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use crate::client_files::ClientFiles;
 use crate::process::{Member, json_lines, one_member, path_str, run, text_field, wait_until};
 
 fn value(member: &Member, key: &str) -> Option<String> {
@@ -42,6 +43,12 @@ fn rollback_and_its_undo_restore_keys() {
     member.cli(&["get", "app/b", "--rev", "v2"]).assert_fails(6, &["v2", "rollback point ls"]);
     let shown = member.cli(&["rollback", "point", "show", "v1"]).json();
     assert_eq!(shown["changed_since"]["changed"], 2, "{shown}");
+
+    // Other programs' keys are not rolled back by default, or because a shell variable is empty.
+    for scope in [&[][..], &["--prefix", ""]] {
+        let args = [&["rollback", "to", "v1"], scope].concat();
+        member.cli(&args).assert_fails(2, &["--prefix", "--all"]);
+    }
 
     // A dry run shows what the rollback will do, and changes nothing.
     let preview =
@@ -91,12 +98,13 @@ fn a_rollback_keeps_locks_and_says_so() {
     lock("job/holder");
     member.put("config", "broken");
 
-    let preview = member.cli_text(&["rollback", "to", "p", "--dry-run"]).stdout;
+    let preview = member.cli_text(&["rollback", "to", "p", "--all", "--dry-run"]).stdout;
     let expected = "- config\tbroken\n= job/former\t(leased)\n= job/holder\t(leased)\n\
+                    would revert 1 key last changed by member one\n\
                     would keep unchanged: 2 keys with a lease\n";
     assert!(preview.starts_with(expected), "{preview}");
 
-    let rollback = member.cli_text(&["rollback", "to", "p"]).stdout;
+    let rollback = member.cli_text(&["rollback", "to", "p", "--all"]).stdout;
     assert!(
         rollback.starts_with("kept unchanged: 2 keys with a lease\nrolled back 1 "),
         "{rollback}"
@@ -178,16 +186,18 @@ fn a_rollback_accepts_a_revision_or_a_time() {
     let first = member.put("k", "first").to_string();
     let second = member.put("k", "second").to_string();
 
-    assert_eq!(member.cli(&["rollback", "to", &first]).json()["events"], 1);
+    assert_eq!(member.cli(&["rollback", "to", &first, "--all"]).json()["events"], 1);
     assert_eq!(member.value("k"), "first");
-    member.cli(&["rollback", "to", "1h"]).assert_success();
+    member.cli(&["rollback", "to", "1h", "--all"]).assert_success();
     assert_eq!(value(&member, "k"), None);
     assert_eq!(names(&member).len(), 2, "only the undo points remain");
 
     member.cli(&["rollback", "to", "2999-01-01"]).assert_fails(2, &["in the future"]);
     member.cli(&["compact", &second]).assert_success();
     for compacted in [&first, "1h"] {
-        member.cli(&["rollback", "to", compacted]).assert_fails(1, &["compacted", &second]);
+        member
+            .cli(&["rollback", "to", compacted, "--all"])
+            .assert_fails(1, &["compacted", &second]);
     }
 }
 
@@ -200,16 +210,37 @@ fn a_rollback_asks_for_confirmation_in_a_terminal() {
         [("", "n\n", "new"), ("", "y\n", "old"), ("--yes", "", "old")]
     {
         member.put("k", "new");
-        let (program, data_dir) = (env!("CARGO_BIN_EXE_raft-kv"), path_str(&member.data_dir));
-        let line = format!("'{program}' rollback to {old} {option} --data-dir '{data_dir}'");
-
-        // `script`, which is part of util-linux, runs the command in a pseudoterminal.
-        let mut terminal = Command::new("script");
-        terminal.args(["--quiet", "--command", &line, "/dev/null"]);
-        let screen = run(terminal, response.as_bytes()).stdout;
+        let screen = roll_back_in_terminal(&member, &format!("{old} --all {option}"), response);
 
         let has_asked = screen.contains("new -> old") && screen.contains("roll back 1 key?");
         assert_eq!(has_asked, option.is_empty(), "{screen}");
         assert_eq!(member.value("k"), expected, "{screen}");
     }
+}
+
+#[test]
+fn a_preview_names_the_authors_of_keys_that_it_does_not_list() {
+    let (temp_dir, member) = one_member();
+    let vault = ClientFiles::issue(&member, "vault", temp_dir.path(), &[]);
+    member.cli(&["rollback", "point", "create", "p"]).assert_success();
+    for number in 0..21 {
+        member.put(&format!("flags/{number}"), "bad");
+    }
+    vault.cli(&member.addr, &["put", "vault/keyring", "new"]).assert_success();
+
+    let screen = roll_back_in_terminal(&member, "p --all", "n\n");
+    assert!(!screen.contains("vault/keyring"), "{screen}");
+    assert!(screen.contains("would revert 21 keys last changed by member one"), "{screen}");
+    assert!(screen.contains("would revert 1 key last changed by client vault"), "{screen}");
+}
+
+/// Runs `rollback to` with `arguments` in a terminal, types `response`, and returns the screen.
+fn roll_back_in_terminal(member: &Member, arguments: &str, response: &str) -> String {
+    let (program, data_dir) = (env!("CARGO_BIN_EXE_raft-kv"), path_str(&member.data_dir));
+    let line = format!("'{program}' rollback to {arguments} --data-dir '{data_dir}'");
+
+    // `script`, which is part of util-linux, runs the command in a pseudoterminal.
+    let mut terminal = Command::new("script");
+    terminal.args(["--quiet", "--command", &line, "/dev/null"]);
+    run(terminal, response.as_bytes()).stdout
 }

@@ -5,8 +5,6 @@
 //! stolen root key can create a certificate in a node's name, but only the node has the node's key.
 //! The role and the name are always taken from the node's record.
 
-use std::time::Instant;
-
 use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, TrustChange};
@@ -21,6 +19,9 @@ fn reject_certificate<T>(why: &str) -> Result<T, Error> {
 
 impl Ca {
     /// Issues a new certificate to a node that has authenticated with the key `shown`.
+    ///
+    /// A request with an earlier key leaves no trace in the node's record or in its rate limit,
+    /// because whoever has stolen that key could otherwise keep the node from renewing.
     pub(crate) async fn renewed(
         &self,
         record: &CertifiedNode,
@@ -35,7 +36,11 @@ impl Ca {
             );
         }
 
-        self.issue_request(&CertificateSpec::next_of(record, shown), request).await
+        let issued = self.issue_request(&CertificateSpec::next_of(record, shown), request).await;
+        if let Err(error) = &issued {
+            self.note_failure(record, error).await;
+        }
+        issued
     }
 
     /// Revokes the earlier certificates of the client `id`, which has authenticated with `key`.
@@ -44,15 +49,21 @@ impl Ca {
         id: NodeId,
         key: KeyDigest,
     ) -> Result<(), Error> {
-        // Like a renewal, this wakes the watches of all nodes, so it counts towards the same limit.
-        self.member.renewals.admit_renewal(id, Instant::now())?;
-        self.propose_trust(TrustChange::RevokeEarlier { id, key, now: now_seconds() }).await?;
-        Ok(())
+        // Every change wakes the watches of all nodes. Proposing only those that have an effect limits
+        // them to the rate of renewals.
+        let record = self.member.read(|view| raft_kv_store::read::node(view, id))?;
+        let record = record.ok_or(Rejection::NodeRemoved)?;
+        raft_kv_store::read::check_revocation(&record, key)?;
+        if record.earlier.is_empty() && !record.is_unconfirmed() {
+            return Ok(());
+        }
+
+        self.propose_trust(TrustChange::RevokeEarlier { id, key, now: now_seconds() }).await
     }
 
     /// Records in the Raft log why a node did not receive a new certificate. The same reason is not
     /// recorded twice in a row.
-    pub(crate) async fn note_failure(&self, record: &CertifiedNode, error: &Error) {
+    async fn note_failure(&self, record: &CertifiedNode, error: &Error) {
         let Error::Rejected(rejection) = error else { return };
         let mut text = rejection.to_string();
         while text.len() > MAX_NODE_ERROR_BYTES {

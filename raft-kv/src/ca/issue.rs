@@ -4,7 +4,7 @@
 //! 2986).
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use raft_kv_engine::request::NodeRequest;
@@ -335,6 +335,13 @@ impl Ca {
     ) -> Result<IssuedCertificate, Error> {
         let public_key = &pki::request_public_key(request)?;
         let CertificateSpec { node, role, name, mut hosts, .. } = wanted.clone();
+
+        // The limit is applied here, so that it covers readmissions as well as renewals.
+        let renewal = wanted.replaces.is_some();
+        if renewal {
+            self.member.renewals.admit_renewal(node, Instant::now())?;
+        }
+
         if role == Role::Manager {
             let predecessors = self.member.read(raft_kv_store::read::predecessors)?;
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
@@ -351,11 +358,7 @@ impl Ca {
                 signer.sign_after(authority, &subject, (public_key, request), wanted.after).await?;
 
             let record = record_of(&chain[0], public_key, wanted, authority.digest)?;
-            let change = TrustChange::Issue {
-                node: record.into(),
-                renewal: wanted.replaces.is_some(),
-                now: now_seconds(),
-            };
+            let change = TrustChange::Issue { node: record.into(), renewal, now: now_seconds() };
             let Err(error) = self.propose_trust(change).await else {
                 let root = authority.digest;
                 return Ok(IssuedCertificate { chain, roots: roots_of(&trusted), root });

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Joined, Request, ServiceResult};
@@ -19,7 +20,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::*;
 
 use crate::ca::issue::{CertificateSpec, root_key};
-use crate::limits::MAX_WAITING_BYTES;
+use crate::limits::{MAX_WAITING_BYTES, RENEWAL_BURST};
 use crate::member::clock::now_seconds;
 use crate::member::config::{Overrides, Readmission};
 use crate::member::disk::data_dir::DataDir;
@@ -801,4 +802,54 @@ async fn shutdown_releases_the_data_directory() {
         node = open(&data_dir).await;
     }
     node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_earlier_key_cannot_use_up_the_renewals_of_its_client() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let stolen = recorded_credentials(&node, Role::Client, "tool").await;
+    let current = renew_client(&node, &stolen).await;
+
+    let thief = connect(&node, &stolen).await.unwrap();
+    for _ in 0..2 * RENEWAL_BURST {
+        let renewal = CaRequest::Renew { request: NodeKey::generate().request().into() };
+        assert_rejected(thief.trust(renewal).await, "newer certificate");
+        assert_rejected(thief.revoke_earlier_certificates().await, "newest certificate");
+    }
+    assert_eq!(record(&node, id_of(&current)).error, "");
+
+    let newest = renew_client(&node, &current).await;
+    connect(&node, &newest).await.unwrap().revoke_earlier_certificates().await.unwrap();
+    end([node]).await;
+}
+
+/// A request whose response was lost may be repeated, but it needs neither a certificate nor a token.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn readmissions_count_towards_the_limit_on_renewals() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let old = recorded_credentials(&node, Role::Worker, "worker").await;
+    let request = Bytes::from(NodeKey::generate().request());
+    let certificate = ClientCertificate::from_leaf(&old.chain[0]).unwrap();
+    node.local().serve_renewal(certificate, request.clone()).await.unwrap();
+
+    let repeated = ReadmitRequest {
+        secret: SecretString::default(),
+        proof: pki::sign_possession_proof(&old.key, &request).unwrap().into(),
+        old: old.chain[0].clone().into(),
+        request,
+    };
+    let from = ([127, 0, 0, 1], 1).into();
+    let mut last = Ok(CaResponse::Done);
+    for _ in 0..10 * RENEWAL_BURST {
+        last = node.local().serve_readmission(from, repeated.clone()).await;
+        if last.is_err() {
+            break;
+        }
+    }
+    assert!(matches!(last, Err(Error::NotDone(_))), "{last:?}");
+    end([node]).await;
 }

@@ -2,7 +2,7 @@
 //! renew. Both are shared by QUIC and gRPC.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -47,7 +47,6 @@ pub(crate) async fn renew(
     let certificate = certificate.ok_or_else(no_certificate)?;
     let (identity, shown) = (certificate.identity(), certificate.key().ok_or_else(no_certificate)?);
 
-    ca.member.renewals.admit_renewal(identity.node, Instant::now())?;
     pki::request_public_key(request)?;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
 
@@ -62,13 +61,8 @@ pub(crate) async fn renew(
         ));
     };
 
-    match ca.renewed(&record, shown, request).await {
-        Ok(issued) => ca.response(issued.into()),
-        Err(error) => {
-            ca.note_failure(&record, &error).await;
-            Err(error)
-        }
-    }
+    let issued = ca.renewed(&record, shown, request).await?;
+    ca.response(issued.into())
 }
 
 /// The trust information that a node needs in order to stay in its cluster.

@@ -22,7 +22,7 @@ pub enum QuotaCommand {
         quota: Limit,
     },
     /// Show the size of the history and its retention limits, or change the limits. History that
-    /// exceeds any limit is compacted immediately
+    /// exceeds the new limits is compacted immediately
     History(HistoryLimitArgs),
 }
 

@@ -97,11 +97,20 @@ async fn finish_renewal(
     }
 
     if args.revoke_old {
-        let client = Client::connect(endpoints, read_credentials_in(dir)?).await?;
-        client.revoke_earlier_certificates().await?;
+        revoke_earlier(endpoints, dir).await.map_err(|error| {
+            let message = format!(
+                "the certificate was renewed, but the earlier ones may not be revoked: {error}"
+            );
+            Failure::new(Kind::Incomplete, message)
+        })?;
         output.advise("all earlier certificates of this client are revoked");
     }
     Ok(())
+}
+
+async fn revoke_earlier(endpoints: &[String], dir: &Path) -> Result<(), Error> {
+    let client = Client::connect(endpoints, read_credentials_in(dir)?).await?;
+    client.revoke_earlier_certificates().await.map(drop)
 }
 
 async fn watch_as_client(

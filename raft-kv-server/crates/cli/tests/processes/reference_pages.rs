@@ -134,9 +134,10 @@ fn threat_model() {
          Many programs load their certificate only at startup, so a renewal does not retire a \
          client's old key. An attacker who finds such a key, for example in a backup of the client's \
          machine, has the client's permissions until the certificate expires, which takes up to 90 \
-         days. However, the key cannot renew the certificate. Even an administrator's earlier key \
-         cannot issue certificates, create tokens, change users, add members or obtain the data \
-         keys. `raft-kv cert renew --revoke-old`, `node rm` and `ca rotate --stolen` all revoke \
+         days. However, the key cannot renew the certificate. An administrator's earlier key can \
+         read and change all keys, and copy them with an unencrypted backup, but it cannot issue \
+         certificates, create tokens, change users, add members or obtain the data keys. \
+         `raft-kv cert renew --revoke-old`, `node rm` and `ca rotate --stolen` all revoke \
          it.\n\n\
          ## With only the root key\n\n\
          A stolen root key lets an attacker create certificates, but members normally accept \

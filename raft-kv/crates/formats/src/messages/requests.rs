@@ -270,7 +270,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
             renewal.served_by(Connection)
         }
-        // The state machine checks the certificate's key.
+        // Only the newest key may do this, which the handler and the state machine both check.
         CaRequest::RevokeEarlier => repeatable_write(Open, Current),
         CaRequest::EarlierKeysInUse => read(Admin, UpToDate).role(Role::Manager),
         CaRequest::Watch => read(Open, Current).served_by(Connection),

@@ -194,6 +194,18 @@ fn earlier_certificates(
         .collect()
 }
 
+/// Checks that a caller with `key` may revoke the earlier certificates in `record`.
+pub fn check_revocation(record: &CertifiedNode, key: KeyDigest) -> Result<(), Rejection> {
+    if record.role != Role::Client {
+        return Err(Rejection::NotAllowed { role: record.role.to_string() });
+    }
+    if record.key != key {
+        let why = "only a client's newest certificate can revoke its other certificates".into();
+        return Err(Rejection::CertificateRejected { why });
+    }
+    Ok(())
+}
+
 /// Revokes all certificates of the client `id` except its newest, whose `key` it has presented.
 pub(super) fn revoke_earlier(
     batch: &mut ApplyBatch,
@@ -202,13 +214,7 @@ pub(super) fn revoke_earlier(
     now: i64,
 ) -> Result<(), ApplyError> {
     let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
-    if record.role != Role::Client {
-        return Err(Rejection::NotAllowed { role: record.role.to_string() }.into());
-    }
-    if record.key != key {
-        let why = "only a client's newest certificate can revoke its other certificates".into();
-        return Err(Rejection::CertificateRejected { why }.into());
-    }
+    check_revocation(&record, key)?;
 
     batch.revoked |= !record.earlier.is_empty();
     put(batch, &CertifiedNode { earlier: Vec::new(), ..record })?;

@@ -24,6 +24,7 @@ use super::http_server::{CONNECTION_WINDOW, http_builder};
 use super::request_router::RequestRouter;
 use super::small_frames::FrameMerger;
 use super::socket::{Protocols, Stream};
+use super::until_removed::UntilRemoved;
 use crate::api::connection::Connection;
 use crate::api::response_budget::Http1Connection;
 
@@ -53,6 +54,11 @@ pub(super) async fn serve(
     let Client { stream, protocols, peer, certificate, slots } = client;
     let _counted = shared.metrics.connected();
     let (window, _window_share) = reserve_window(&shared, certificate.identity());
+
+    // Only the certificates that the cluster has issued belong to nodes.
+    let (trust, node) = (shared.trust.clone(), certificate.key().map(|_| certificate.identity()));
+    let is_removed = move || node.is_some_and(|node| trust.has_been_removed(&node));
+    let stream = UntilRemoved { stream, is_removed };
 
     let frames = FrameMerger::new(window);
     let in_flight = InFlight::default();
@@ -99,6 +105,8 @@ pub(super) async fn serve(
             Either::Left(Ok(())) | Either::Right(ConnectionChange::Close) => return,
             Either::Left(Err(error)) => {
                 tracing::debug!(%error, "a client connection failed");
+                // If the client's removal made a write fail, this logs and counts the reason.
+                watch.check_certificate();
                 return;
             }
             Either::Right(ConnectionChange::Drain) => connection.as_mut().graceful_shutdown(),

@@ -25,6 +25,7 @@ mod request_router;
 pub mod routes;
 mod small_frames;
 pub mod socket;
+mod until_removed;
 
 use std::convert::Infallible;
 use std::io;

@@ -72,6 +72,10 @@ async fn serve_client(service: Arc<Service>, connection: ClientConn, served: Req
 async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served: InProgress) {
     let Some(call) = receive_request(&service, &mut stream).await else { return };
 
+    if call.as_ref().is_ok_and(|call| call.policy().effect != Effect::Read) {
+        stream.respond_despite_removal();
+    }
+
     // Keeps the connection of a rejoining member open until it has the response.
     let mut rejoining = None;
 

@@ -204,6 +204,17 @@ impl LiveTrust {
         self.standing(&identity) == NodeStanding::Removed
     }
 
+    /// Whether the local state says that the node behind an admitted connection has been removed.
+    ///
+    /// Both listeners call this just before they send anything. The connections of a removed node are
+    /// closed by another task, and a member that is catching up can apply many later entries before
+    /// that task runs. The state only moves forward, so if this returns `false`, the data that is
+    /// about to be sent was read before the removal.
+    pub fn has_been_removed(&self, peer: &Identity) -> bool {
+        // A removed node has no record, so the usual case takes a single read.
+        self.record(peer.node).is_none() && self.standing(peer) == NodeStanding::Removed
+    }
+
     fn report_unknown(&self, identity: &Identity) {
         // Forged IDs must not displace the members.
         let has_record = self.record(identity.node).is_some();

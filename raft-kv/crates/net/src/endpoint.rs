@@ -523,7 +523,8 @@ impl ConnectionAcceptor {
             ConnectionPurpose::Peer => AcceptedConnection::Peer(PeerConn(connection)),
             ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
             ConnectionPurpose::Client => {
-                AcceptedConnection::Client(ClientConn { connection, pool: self.pool.clone() })
+                let (pool, live) = (self.pool.clone(), Arc::new(self.live.clone()));
+                AcceptedConnection::Client(ClientConn { connection, pool, live })
             }
             ConnectionPurpose::Join => {
                 #[expect(

@@ -26,6 +26,7 @@ use crate::limits::{
     REASSEMBLY_BYTES, REQUEST_READ_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
     UNCOUNTED_RESPONSE_BYTES,
 };
+use crate::live_trust::LiveTrust;
 use crate::memory_pool::MemoryPool;
 use crate::tls::VerifiedPeer;
 
@@ -37,6 +38,7 @@ const SENT_FRAME_OVERHEAD_BYTES: usize = 256;
 pub struct ClientConn {
     pub(crate) connection: Arc<RegisteredConnection>,
     pub(crate) pool: Arc<MemoryPool>,
+    pub(crate) live: Arc<LiveTrust>,
 }
 
 impl ClientConn {
@@ -51,7 +53,11 @@ impl ClientConn {
             let (mut send, recv) = self.connection.quic.accept_bi().await.ok()?;
             if let Some(memory) = reserve(&self.pool.requests, peer, OPEN_REQUEST_BYTES) {
                 let stream = RequestStream::new(&self.connection, &self.pool, send, recv);
-                return Some(RequestStream { memory: Some(memory), ..stream });
+                return Some(RequestStream {
+                    memory: Some(memory),
+                    removals: Some(self.live.clone()),
+                    ..stream
+                });
             }
 
             // Unlike a response, a reset needs no buffer. It fails if the client has given up.
@@ -114,6 +120,8 @@ pub struct RequestStream {
     /// The memory for the request. A joining node has none, because it can only send one small
     /// request at a time.
     memory: Option<BudgetShare<NodeId>>,
+    /// Knows whether the sender has been removed; `None` if it receives its response regardless.
+    removals: Option<Arc<LiveTrust>>,
     pool: Arc<MemoryPool>,
     connection: Arc<RegisteredConnection>,
 }
@@ -143,6 +151,7 @@ impl RequestStream {
             send,
             recv: Some(recv),
             memory: None,
+            removals: None,
             pool: pool.clone(),
             connection: connection.clone(),
         }
@@ -240,6 +249,12 @@ impl RequestStream {
         Ok(())
     }
 
+    /// Lets the sender receive the response even if it has been removed by then. This is for a write,
+    /// which is authorized when it is applied, and which may remove its own sender.
+    pub fn respond_despite_removal(&mut self) {
+        self.removals = None;
+    }
+
     /// Reserves the memory for a response of `bytes` bytes, unless that would mean waiting. A
     /// handler that can build its response again should then drop it, and call
     /// [`reserve`](Self::reserve).
@@ -257,7 +272,7 @@ impl RequestStream {
     /// Sends one response. Waits if there is no memory for it, or if the client reads too slowly.
     ///
     /// # Errors
-    /// [`Unknown::ConnectionLost`] if the client is gone, or if it has stopped reading.
+    /// [`Unknown::ConnectionLost`] if the client is gone, has been removed, or has stopped reading.
     pub async fn send(&mut self, frame: Bytes) -> Result<(), Error> {
         let len = frame.len();
         if let Some(turn) = self.try_reserve(len) {
@@ -303,6 +318,13 @@ impl RequestStream {
 
     /// Passes a frame to QUIC, which drops `reservation` when it no longer needs the frame.
     async fn write(&mut self, frame: Bytes, reservation: impl Send + 'static) -> Result<(), Error> {
+        if let (Some(live), Some(peer)) = (&self.removals, &self.identity)
+            && live.has_been_removed(peer)
+        {
+            self.connection.refuse(&Rejection::NodeRemoved);
+            return Err(self.abort());
+        }
+
         let prefix = length_prefix(&frame);
         let mut chunks =
             [prefix, Bytes::from_owner(ReservedFrame { frame, _reservation: reservation })];

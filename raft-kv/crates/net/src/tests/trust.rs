@@ -152,6 +152,18 @@ fn a_removed_node_is_rejected_and_its_connections_can_be_closed() {
 }
 
 #[test]
+fn a_removed_node_receives_no_response_even_before_its_connection_is_closed() {
+    run(async {
+        let (ours, server) = echo_server();
+        let removed = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
+        removed.call("x".into()).await.unwrap();
+
+        server.live().set_standing(only_removed(2));
+        refused(removed.call("x".into()).await, "removed");
+    });
+}
+
+#[test]
 fn only_a_trusted_manager_can_report_a_removal() {
     run(async {
         let ours = TestCa::new(CLUSTER);

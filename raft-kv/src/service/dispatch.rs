@@ -215,7 +215,7 @@ impl Service {
             Diff(request) => history::diff(member, origin, request, timeout).await,
             UndoPreview(request) => history::preview_undo(member, origin, request, timeout).await,
             HistoryLimits(limits) => retention::retention(member, origin, limits, timeout).await,
-            Points => rollback_points::points(member, timeout).await,
+            Points => rollback_points::points(member, &origin.caller, timeout).await,
             RollbackCheck { point, prefix, secrets } => {
                 history::check_rollback(member, origin, point, prefix, secrets, timeout).await
             }
@@ -233,7 +233,7 @@ impl Service {
             MoveLeader(to) => self.move_leader(to, timeout).await,
 
             // Maintenance
-            Info => self.info().await,
+            Info => self.info(origin).await,
             UnstoredAlerts => self.unstored_alerts(origin).await,
             AskLeader => self.leader_report(origin).await,
             Alarm(request) => maintenance::alarm(member, origin, request, timeout).await,
@@ -288,9 +288,9 @@ impl Service {
         Ok((header, Response::Done))
     }
 
-    async fn info(&self) -> ServiceResult {
+    async fn info(&self, origin: &RequestOrigin) -> ServiceResult {
         let scrub = *self.scrub_status.lock();
-        info::info(&self.member, scrub, self.memory).await
+        info::info(&self.member, &origin.caller, scrub, self.memory).await
     }
 
     /// Returns the alerts that the leader keeps only in memory. Reading them requires the same

@@ -465,3 +465,31 @@ async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
         tokio::join!(plain.revoke_lease(session), manager.revoke_lease(session));
     assert!(denied.is_err() && allowed.is_ok(), "{denied:?} {allowed:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_user_sees_neither_the_prefixes_of_other_rollbacks_nor_the_archivers_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let own = nodes[0].client();
+    enable(&own).await;
+    let bob = new_client(&nodes[0], "tool", IssuedFor::user("bob")).await;
+
+    own.create_point("everything", NewPoint::default()).await.unwrap();
+    for prefix in ["a/", "b/"] {
+        own.put(format!("{prefix}key"), "bad").await.unwrap();
+        own.rollback("everything", Some(prefix.into())).await.unwrap();
+    }
+    let points = bob.points().await.unwrap().1.points;
+    let mut prefixes: Vec<_> = points.iter().map(|point| point.prefix()).collect();
+    prefixes.sort();
+    assert_eq!(prefixes, ["", "b/"]);
+
+    let problem = "s3://private-bucket is full";
+    let report = raft_kv_types::BackupReport::ArchiverFailed { problem: problem.into() };
+    own.call(Request::RecordBackup(report)).await.unwrap();
+    let shown_to = async |client: &Client| client.info().await.unwrap().1.backups.problem.unwrap();
+    assert_eq!(shown_to(&own).await, problem);
+    assert_ne!(shown_to(&bob).await, problem);
+    shut_down(nodes).await;
+}

@@ -7,14 +7,17 @@ use raft_kv_consensus::raft::{FollowerProgress, RaftStatus};
 use raft_kv_formats::info::{Follower, Info, ScrubStatus};
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_pki as pki;
-use raft_kv_store::read;
-use raft_kv_types::{CatchUpProblem, Member, NodeId};
+use raft_kv_store::auth::{AccessRequest, authorize};
+use raft_kv_store::{StateView, read};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{BackupStatus, Caller, CatchUpProblem, KeyFamily, Member, NodeId};
 
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
 
 pub(crate) async fn info(
     member: &MemberContext,
+    caller: &Caller,
     scrub: ScrubStatus,
     memory: Memory,
 ) -> ServiceResult {
@@ -66,9 +69,21 @@ pub(crate) async fn info(
         background_failures: member.tasks.failures(),
         memory: memory.0,
         rollback: member.read(read::running_rollback)?,
-        backups: member.read(read::backup_status)?,
+        backups: member.read(|view| backup_status(view, caller))?,
     };
     Ok((member.header(revision), Response::Info(Box::new(info))))
+}
+
+/// The status of the backups. The archiver's error can name its storage, so it is shown only to
+/// callers who may read the alerts, which contain the same text.
+fn backup_status(view: &dyn StateView, caller: &Caller) -> Result<BackupStatus, StorageFailure> {
+    let mut status = read::backup_status(view)?;
+    if let Some(problem) = &mut status.problem
+        && authorize(view, caller, &AccessRequest::Range(&KeyFamily::Alert.keys()))?.is_err()
+    {
+        *problem = "ask an administrator for the error".to_owned();
+    }
+    Ok(status)
 }
 
 /// The progress of the other members, if this member leads.

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::Command;
+use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::read::{PointsDue, points_due};
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{PointChange, PointList};
+use raft_kv_types::{Caller, KeyRange, PointChange, PointList};
 
 use crate::limits::MAX_POINTS;
 use crate::member::clock::now_millis;
@@ -43,10 +44,25 @@ pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
     Ok(NextRound::after(CHECK_INTERVAL))
 }
 
-pub(crate) async fn points(member: &MemberContext, timeout: Duration) -> ServiceResult {
+/// Lists the points and the schedules. A point that undoes the rollback of a prefix reveals that
+/// prefix, so it is listed only if the caller may read those keys.
+pub(crate) async fn points(
+    member: &MemberContext,
+    caller: &Caller,
+    timeout: Duration,
+) -> ServiceResult {
     member.barrier(timeout).await?;
     let list = member.read(|view| {
-        let points = raft_kv_store::read::points(view)?;
+        let mut points = Vec::new();
+        for point in raft_kv_store::read::points(view)? {
+            let keys = KeyRange::prefix(point.prefix());
+            if point.prefix().is_empty()
+                || authorize(view, caller, &AccessRequest::Range(&keys))?.is_ok()
+            {
+                points.push(point);
+            }
+        }
+
         let schedules = raft_kv_store::read::schedules(view)?;
         Ok(PointList { points, schedules })
     })?;

@@ -582,7 +582,10 @@ const COUNTERS: [[&str; 2]; 6] = [
         "a term can exceed the revision by at most a billion, and `raft-kv state reset-fence` \
          removes a fence",
     ],
-    ["revision", "only a restore or a recovery can raise it, and not to the end of its range"],
+    [
+        "revision",
+        "a large rollback skips about one revision for each key that it compares. Only a restore or a recovery can raise the revision further, and not to the end of its range",
+    ],
     ["compacted revision", "the current revision"],
     ["sequence number of a request", "it affects only the client with that random ID"],
     ["number of a data key", "only members raise it, by at most 65,536 at once"],

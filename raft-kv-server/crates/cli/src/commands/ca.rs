@@ -30,7 +30,7 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
         CaCommand::Rotate(args) => rotate(connect, client, args, output).await,
         CaCommand::Abort { detach } => {
             client.abort_ca_rotation().await?;
-            let follow = if *detach { Follow::Once } else { Follow::UntilFinished };
+            let follow = Follow::unless_detached(*detach);
             RotationFollower::new(connect, client).run(follow, output).await.map(drop)
         }
         CaCommand::Status { watch: true } => RotationFollower::new(connect, client)
@@ -82,8 +82,7 @@ async fn rotate(
 
     client.rotate_ca(NewRotation::default().root(custom_root).deadline(args.deadline)).await?;
     let follower = RotationFollower::after(connect, client, &before).without_waiting_for(skipped);
-    let follow = if args.detach { Follow::Once } else { Follow::UntilFinished };
-    let after = follower.run(follow, output).await?;
+    let after = follower.run(Follow::unless_detached(args.detach), output).await?;
 
     let steps = remaining_steps(args, &after, join_tokens);
     output.advise(&match &steps[..] {

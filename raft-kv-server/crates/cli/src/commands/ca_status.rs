@@ -137,6 +137,13 @@ pub(super) enum Follow {
     Once,
 }
 
+impl Follow {
+    /// Converts the value of `--detach`.
+    pub(super) fn unless_detached(detach: bool) -> Self {
+        if detach { Self::Once } else { Self::UntilFinished }
+    }
+}
+
 /// Follows a rotation to its end, even if members leave or the client's certificate is replaced.
 pub(super) struct RotationFollower<'a> {
     connect: &'a ConnectArgs,
@@ -336,7 +343,11 @@ impl<'a> RotationFollower<'a> {
             // The whole rotation may have passed between two requests.
             let active_root = status.digests.first().copied();
             let new_root = active_root.filter(|root| self.replaced.is_some_and(|old| old != *root));
-            let progress = RotationProgress::of(&status, new_root.or(self.target));
+            let mut progress = RotationProgress::of(&status, new_root.or(self.target));
+            // An abort makes the original root the target, so its end looks like a settled rotation.
+            if aborting && new_root.is_none() && progress.phase == "settled" {
+                progress.phase = "aborted";
+            }
             self.show(&progress, bars.as_mut(), output)?;
 
             if progress.blocked && wait {
@@ -348,7 +359,8 @@ impl<'a> RotationFollower<'a> {
                            the leader";
                 return Err(Failure::new(Kind::NotDone, why));
             }
-            if status.rotation.is_none() && progress.phase == "aborted" && !aborting {
+            let expects_new_root = self.replaced.is_some();
+            if expects_new_root && progress.phase == "aborted" {
                 let why = "another command aborted the rotation; `raft-kv ca status` shows the \
                            trusted roots";
                 return Err(Failure::rejected(why));

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    Member, cluster_of, endpoints_of, json_lines, spawn, wait_for, wait_for_failure,
+    Member, cluster_of, endpoints_of, json_lines, spawn, wait_for, wait_for_failure, wait_until,
 };
 
 fn root(member: &Member) -> String {
@@ -141,10 +141,22 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
 
     let aborted = json_lines(&members[2].cli(&["ca", "abort"]));
     assert_eq!(aborted.last().unwrap()["target"].as_str(), Some(&old[..]), "{aborted:?}");
+    assert_ne!(aborted.last().unwrap()["phase"], "settled");
     assert_eq!(root(&members[0]), old);
     members[0].cli(&["ca", "abort"]).assert_fails(1, &["no rotation is in progress"]);
     // The aborted rotation has no effect on a client that did not renew.
     offline.cli(&all, &["put", "k", "v"]).json();
+
+    // A command that is waiting for its rotation fails if someone else aborts that rotation.
+    std::thread::scope(|scope| {
+        let waiting =
+            scope.spawn(|| members[0].cli(&["ca", "rotate", "--deadline", "1h", "--yes"]));
+        wait_until("the rotation is waiting for the client", || {
+            members[1].cli(&["ca", "status"]).json()["phase"] == "reissue"
+        });
+        members[2].cli(&["ca", "abort"]).assert_success();
+        waiting.join().unwrap().assert_fails(1, &["another command aborted the rotation"]);
+    });
 
     // After its deadline, the rotation completes without the client, which keeps its access.
     let progress = json_lines(&members[0].cli(&["ca", "rotate", "--deadline", "2s", "--yes"]));

@@ -413,7 +413,8 @@ pub mod serving {
     };
     pub use raft_kv_pki::endpoints::connect_first;
     pub use raft_kv_pki::{
-        CERT_FILES, ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due, write_private,
+        CERT_FILES, ENROLLMENT_NAME, TLS_NAME, certificate_validity, is_renewal_due,
+        lock_credentials, write_private,
     };
     pub use raft_kv_store::check_room;
     pub use raft_kv_store::read::RangeMeasure;

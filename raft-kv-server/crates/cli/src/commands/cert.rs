@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use raft_kv::certificates::{IssuedFor, NodeKey, PemFiles, write_credentials};
-use raft_kv::serving::CERT_FILES;
+use raft_kv::serving::{CERT_FILES, lock_credentials};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Credentials, Role};
 
@@ -26,8 +26,8 @@ use crate::standard_stream::is_standard_stream;
 pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
         CertCommand::Issue { name, issued_for, out, force } => {
-            Overwrite::if_forced(*force).check(&out.join("key.pem"))?;
-            issue(&args.connect, name, to_issued_for(issued_for), out, output).await
+            let overwrite = Overwrite::if_forced(*force);
+            issue(&args.connect, name, to_issued_for(issued_for), out, overwrite, output).await
         }
         CertCommand::Renew(renewal) => renew(&args.connect, renewal, output).await,
     }
@@ -38,8 +38,10 @@ async fn issue(
     name: &str,
     issued_for: IssuedFor,
     out: &Path,
+    overwrite: Overwrite,
     output: &mut Output,
 ) -> Result<(), Failure> {
+    overwrite.check(&out.join("key.pem"))?;
     let client = connect(connection).await?;
     let endpoints = join_endpoints(&client.members().await?.1);
 
@@ -60,6 +62,10 @@ async fn issue(
     credentials.check()?;
 
     let Some(dir) = dir else { return output.write_bytes(&archive(&credentials)) };
+
+    // Another command may have written its own files to the directory in the meantime.
+    let _lock = lock_credentials(&dir)?;
+    overwrite.check(&dir.join("key.pem"))?;
     write_credentials(&dir, &credentials)?;
     output.print_data(|| files_json(&dir), || environment(&dir, &endpoints))
 }

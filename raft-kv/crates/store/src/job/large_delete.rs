@@ -92,8 +92,7 @@ pub fn start(
 ) -> Result<CommandResponse, ApplyError> {
     if batch.command.is_limited {
         // This search changes nothing. It only fails if the delete would exceed the budget.
-        let is_limited = true;
-        let mut budget = RequestBudget::for_steps(is_limited);
+        let mut budget = RequestBudget::for_steps(batch.command.is_limited);
         kv::search_deletes(batch.view(), request, &mut budget, &mut |_, _| {})?;
     }
 

@@ -85,8 +85,8 @@ pub fn restore(
     )
 }
 
-/// Records a node's certificates from a later state, so that those certificates which had become
-/// invalid by then are rejected. The node's rights are not changed.
+/// Records a node's certificates from a later state, so that the certificates that were invalid by
+/// then are rejected. The node's rights are not changed.
 pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(), StorageFailure> {
     let Some(old) = node(batch.view(), later.id)? else { return Ok(()) };
     let CertifiedNode { key, previous_key, replaced, serial, issued, valid_from, expires, .. } =

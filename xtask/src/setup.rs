@@ -135,6 +135,12 @@ pub const MINIO: Need = Need {
     found: || is_installed("minio") || is_installed("micromamba"),
     packages: &[],
 };
+pub const MICROMAMBA: Need = Need {
+    what: "`micromamba`",
+    why: "it installs Kubernetes, Vault and PostgreSQL",
+    found: || is_installed("micromamba"),
+    packages: &[],
+};
 pub const ROOT: Need = Need {
     what: "root permissions",
     why: "disks are mounted and networks are created",

@@ -12,8 +12,8 @@ use crate::builds::{self, Integrations, TestBuild};
 use crate::deny::Advisories;
 use crate::fuzz::{self, Fuzzer};
 use crate::setup::{
-    self, BROWSER, CONTAINERD, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL,
-    PACKAGERS, PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
+    self, BROWSER, CONTAINERD, DISK_TOOLS, GO, JSONNET, MICROMAMBA, MINIO, NETWORK_TOOLS, NODE,
+    Need, OPENSSL, PACKAGERS, PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::tiers::Tier;
@@ -155,6 +155,11 @@ const ALL: &[Step] = &[
         run.clients(&["go"])
     }),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
+    Step(
+        "real programs through rollbacks and a CA rotation",
+        &[&PYTHON, &GO, &OPENSSL, &MICROMAMBA],
+        |run| run.clients(&["real-programs"]),
+    ),
     Step("buf lint accepts the protocol", &[&NODE], |run| {
         let mut command = Command::new("npx");
         command.args(["--yes", BUF_PACKAGE, "lint"]);

@@ -10,7 +10,7 @@ use raft_kv_conformance::clients::{
     ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, scripts,
 };
 
-const ALL: [&str; 14] = [
+const ALL: [&str; 15] = [
     "etcdctl",
     "rust",
     "python",
@@ -22,6 +22,7 @@ const ALL: [&str; 14] = [
     "bugs",
     "go",
     "kubernetes",
+    "real-programs",
     "go-module",
     "examples",
     "etcd-tests",
@@ -41,8 +42,8 @@ struct Arguments {
     #[arg(long)]
     replica: bool,
     /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console,
-    /// object-storage, bugs, go, kubernetes, go-module, examples, etcd-tests [default:
-    /// all].
+    /// object-storage, bugs, go, kubernetes, real-programs, go-module, examples, etcd-tests
+    /// [default: all].
     names: Vec<String>,
 }
 
@@ -75,6 +76,7 @@ async fn main() -> ExitCode {
             "bugs" => bugs::run(&setting).await,
             "go" => go::rollback(&setting).and_then(|passed| Ok(passed + go::rotation(&setting)?)),
             "kubernetes" => go::kubernetes(&setting),
+            "real-programs" => scripts::real_programs(&setting).map(|()| 1),
             "go-module" => managers::go_module(&setting),
             "examples" => managers::examples(&setting),
             "etcd-tests" => etcd_tests::run(&setting),

@@ -14,6 +14,10 @@ use crate::server::Server;
 /// The time that a script has to finish before it is killed.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(360);
 
+/// The versions of the real programs, which `docs/src/reference/tested-programs.md` also lists.
+const REAL_SERVERS: [&str; 3] = ["kubernetes-server=1.34.3", "vault=2.0.1", "postgresql=18.6"];
+const COREDNS: &str = "github.com/coredns/coredns@v1.15.0";
+
 /// A script that extracts etcd's alerts and dashboards from Debian's package. Installing the
 /// package would start a server.
 const ETCD_MIXIN: &str = r#"
@@ -135,18 +139,53 @@ pub async fn object_storage(setting: &ClientTestConfig) -> Result<(), String> {
     let Some(binary) = &setting.binary else { return Ok(()) };
     let mut minio = PathBuf::from("minio");
     if !is_installed(&minio) {
-        let (dir, package) = (setting.tools.join("minio"), "minio-server>=2025");
-        install_once(&dir, package, || {
-            let args =
-                ["create", "--quiet", "--yes", "--channel", "conda-forge", package, "--prefix"];
-            run_command(Command::new("micromamba").args(args).arg(dir.join("environment")))
-        })?;
-        minio = dir.join("environment/bin/minio");
+        minio =
+            conda_programs(&setting.tools.join("minio"), &["minio-server>=2025"])?.join("minio");
     }
 
     let server = setting.cluster().await?;
     let mut command = command_line_script(Path::new("python3"), "object-storage", binary, &server);
     run_script(command.env("MINIO", minio), &server, None)
+}
+
+/// Takes Kubernetes, CoreDNS, Patroni and Vault through rollbacks, leader failures, certificate
+/// renewals and a CA rotation. The script starts its own cluster, because it restarts members.
+///
+/// # Errors
+/// See [`python`].
+pub fn real_programs(setting: &ClientTestConfig) -> Result<(), String> {
+    let Some(binary) = &setting.binary else { return Ok(()) };
+    let python = venv(&setting.tools, "real-programs")?;
+    let servers = conda_programs(&setting.tools.join("real-servers"), &REAL_SERVERS)?;
+
+    let coredns_dir = setting.tools.join("coredns");
+    install_once(&coredns_dir, COREDNS, || {
+        let mut go = Command::new(test_kit::go_toolchain()?);
+        go.env("GOBIN", &coredns_dir).env("GOTOOLCHAIN", "local").env("CGO_ENABLED", "0");
+        run_command(go.args(["install", COREDNS]))
+    })?;
+
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut command = Command::new(python);
+    // `-B` keeps Python from writing its caches into the checkout.
+    command.arg("-B").arg(scripts_dir().join("real-programs/scenario.py"));
+    command.env("RAFT_KV", binary).env("COREDNS", coredns_dir.join("coredns"));
+    command.env("PATH", format!("{}:{path}", servers.display())).stdin(Stdio::null());
+
+    // Every wait in the script has its own limit. Killing the script would leave its servers running.
+    let status = command.status().map_err(|error| format!("{command:?}: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("{status}; the details are above")) }
+}
+
+/// Installs `packages` from conda-forge in `dir`, and returns the directory with their programs.
+fn conda_programs(dir: &Path, packages: &[&str]) -> Result<PathBuf, String> {
+    let environment = dir.join("environment");
+    install_once(dir, &packages.join(" "), || {
+        let mut micromamba = Command::new("micromamba");
+        micromamba.args(["create", "--quiet", "--yes", "--channel", "conda-forge"]).args(packages);
+        run_command(micromamba.arg("--prefix").arg(&environment))
+    })?;
+    Ok(environment.join("bin"))
 }
 
 /// The command for a Python script that uses the command line of raft-kv as an administrator.

@@ -63,8 +63,10 @@ fn rotation_metrics(member: &Member) -> (i64, i64) {
 }
 
 /// Whether the member itself has stored a key.
+/// The read is linearizable, so it succeeds only once the member has caught up. A serializable read
+/// can see a snapshot that is still being installed, when a write may have an unknown outcome.
 fn has_key(member: &Member, key: &str) -> Option<()> {
-    (member.cli(&["get", key, "--serializable"]).code == Some(0)).then_some(())
+    (member.cli(&["get", key]).code == Some(0)).then_some(())
 }
 
 /// Follows the instructions of the error messages until the node is served again with its old ID.

@@ -49,8 +49,8 @@ impl Ca {
         id: NodeId,
         key: KeyDigest,
     ) -> Result<(), Error> {
-        // Every change wakes the watches of all nodes. Proposing only those that have an effect limits
-        // them to the rate of renewals.
+        // Every trust change wakes the watches of all nodes. A revocation is therefore proposed only
+        // if it has an effect, so a client cannot propose revocations faster than it can renew.
         let record = self.member.read(|view| raft_kv_store::read::node(view, id))?;
         let record = record.ok_or(Rejection::NodeRemoved)?;
         raft_kv_store::read::check_revocation(&record, key)?;

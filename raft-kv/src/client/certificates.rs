@@ -159,8 +159,8 @@ impl Client {
         self.change(CaRequest::NodeReadmit(id)).await
     }
 
-    /// Revokes all certificates of this client except the one that it is connected with, which must
-    /// be its newest. Members close the connections that use a revoked certificate.
+    /// Revokes this client's earlier certificates. The client must be connected with its newest
+    /// certificate. Members close the connections that use a revoked certificate.
     ///
     /// A renewal alone does not do this, because many programs load their certificate only at
     /// startup.

@@ -1082,9 +1082,9 @@ impl CertifiedNode {
 
     /// Whether the node may connect at `now` with a certificate for `key`.
     ///
-    /// The newest key is always accepted, and so is the previous key until the newest key has been
-    /// used. After that, a client may use its [earlier certificates](Self::earlier), whereas members
-    /// and workers have a short grace period in which to reconnect.
+    /// The newest key is always accepted. The previous key is also accepted until the newest key has
+    /// been used. After that, a client may use its [earlier certificates](Self::earlier), whereas
+    /// members and workers have a short grace period in which to reconnect.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         if self.uses_key(key) {

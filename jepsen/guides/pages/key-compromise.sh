@@ -18,7 +18,8 @@ on 3 'sudo systemctl start raft-kv'
 eventually has_voters 3
 
 follow 1 'readmit --workers'
-follow 1 'readmit node3' s/node3/app/
+follow 1 'readmit node3' s/node3/node2/
+inline 1 'sudo raft-kv node readmit NAME' s/NAME/app/
 on 1 'sudo rm token'
 inline 1 'sudo raft-kv token create client --out token'
 on 1 'sudo chown reader token'

@@ -1,6 +1,6 @@
 //! Handles requests that are authenticated by a token instead of a trusted certificate. Clients and
-//! workers use them to obtain their first certificate, and excluded nodes use them to rejoin under
-//! their old ID.
+//! workers use them to obtain their first certificate, and excluded nodes use them to
+//! return.
 //!
 //! A request supplies only a key and, for a new client, a name. Responses never identify a member.
 
@@ -29,6 +29,14 @@ pub(crate) enum Port {
     Member,
     /// The gRPC port.
     Client,
+}
+
+/// Why a node that has a valid token may return.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Exclusion {
+    NotExcluded,
+    /// The node is excluded, but an operator has readmitted it.
+    Readmitted,
 }
 
 /// Why a worker's token is rejected on the QUIC port.
@@ -113,12 +121,11 @@ impl Ca {
     }
 
     /// Issues a new certificate, under the same ID, to a node whose certificate is no longer
-    /// trusted.
+    /// trusted. Whether an operator must readmit the node first is decided when the change is
+    /// applied.
     ///
-    /// Three things must agree: the token permits the node to return, the proof shows that the
-    /// caller owns the old key, and the node's record says which key that must be. A certificate
-    /// alone proves nothing, because anyone with a stolen root key can create one. Whether an
-    /// operator must readmit the node first is decided when the change is applied.
+    /// A member asks whenever it has no leader, so it may not need a certificate. An
+    /// excluded member never gets one.
     pub(crate) async fn readmit(
         &self,
         port: Port,
@@ -129,24 +136,17 @@ impl Ca {
             return self.readmit_worker(&request).await;
         }
 
-        let why_unsuitable = |_: &str, role| match (port, role) {
-            (Port::Member, Role::Worker) => Some(USE_CLIENT_PORT.to_owned()),
-            (Port::Client, Role::Manager | Role::Client) => Some(format!(
-                "it is for the role {role}; a worker needs a token for the role worker"
-            )),
-            _ => None,
-        };
-        let token = self.check_token(from, &request.secret, why_unsuitable).await?;
-        let record = self.verify_proof(&request).inspect_err(|_| self.record_failed_proof(from))?;
-        if record.role != token.role {
-            let why = format!(
-                "it is for the role {}; this node needs a token for the role {}",
-                token.role, record.role
-            );
-            return Err(Rejection::InvalidJoinToken { why }.into());
+        let (token, record) = self.identify_returning(port, from, &request).await?;
+        if record.role.is_member() {
+            if self.check_readmission(&record)? == Exclusion::Readmitted {
+                return Ok(CaResponse::MustRejoin);
+            }
+            let (valid_from, valid_until) = pki::certificate_validity(&request.old)?;
+            if (valid_from..valid_until).contains(&SystemTime::now()) {
+                return Ok(CaResponse::Done);
+            }
         }
 
-        pki::request_public_key(&request.request)?;
         let hosts = self
             .member
             .recorded(record.id)?
@@ -159,6 +159,48 @@ impl Ca {
         let issued = self.issue_request(&wanted, &request.request).await?;
         self.still_valid(&token)?;
         Ok(issued.into())
+    }
+
+    /// Returns the token and the record of a node that asks to return.
+    ///
+    /// Three things must agree: the token permits the node to return, the proof shows that the
+    /// caller owns the old key, and the node's record says which key that must be. A certificate
+    /// alone proves nothing, because anyone with a stolen root key can create one.
+    pub(crate) async fn identify_returning(
+        &self,
+        port: Port,
+        from: IpAddr,
+        request: &ReadmitRequest,
+    ) -> Result<(AcceptedToken, CertifiedNode), Error> {
+        let why_unsuitable = |_: &str, role| match (port, role) {
+            (Port::Member, Role::Worker) => Some(USE_CLIENT_PORT.to_owned()),
+            (Port::Client, Role::Manager | Role::Client) => Some(format!(
+                "it is for the role {role}; a worker needs a token for the role worker"
+            )),
+            _ => None,
+        };
+        let token = self.check_token(from, &request.secret, why_unsuitable).await?;
+
+        let record = self.verify_proof(request).inspect_err(|_| self.record_failed_proof(from))?;
+        if record.role != token.role {
+            let why = format!(
+                "it is for the role {}; this node needs a token for the role {}",
+                token.role, record.role
+            );
+            return Err(Rejection::InvalidJoinToken { why }.into());
+        }
+
+        pki::request_public_key(&request.request)?;
+        Ok((token, record))
+    }
+
+    /// Rejects a node that is excluded, unless an operator has readmitted it.
+    pub(crate) fn check_readmission(&self, record: &CertifiedNode) -> Result<Exclusion, Error> {
+        let trusted = self.member.read(raft_kv_store::read::trusted)?;
+        raft_kv_store::read::check_readmission(&trusted, record, now_seconds())?;
+
+        let is_excluded = record.is_excluded(|root| trusted.accepts(root));
+        Ok(if is_excluded { Exclusion::Readmitted } else { Exclusion::NotExcluded })
     }
 
     /// Lets a worker return without a token, because it is impractical to bring a token to every

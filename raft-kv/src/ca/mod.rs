@@ -19,3 +19,4 @@ pub(crate) mod renewer;
 pub(crate) mod rotation;
 pub(crate) mod tokens;
 pub(crate) mod unknown_peer;
+pub(crate) mod unstolen_roots;

@@ -42,7 +42,7 @@ impl Ca {
         Ok(CaResponse::Done)
     }
 
-    /// Lets a node return with a token. It keeps its ID and data.
+    /// Lets an excluded node return. A client or worker keeps its ID, whereas a member is replaced.
     pub(crate) async fn readmit_node(&self, id: NodeId) -> Result<CaResponse, Error> {
         self.check_known(id)?;
         self.propose_trust(TrustChange::Readmit { id, until: now_seconds() + READMISSION_PERIOD })

@@ -34,7 +34,7 @@ impl Ca {
             return Err(Rejection::invalid("endpoint", why).into());
         }
 
-        self.ready_voters(&plan).await?;
+        self.ready_voters(&plan, &self.absent_members(&plan).await?)?;
         if root.is_some() || !purge.has_custom_root {
             self.next_authority(&self.member.read(read::trusted)?, root).await?;
         }
@@ -42,19 +42,25 @@ impl Ca {
         Ok(plan)
     }
 
-    /// Returns the voters that would remain after the purge and that currently respond. Fails if
+    /// Returns the members that would remain after the purge, but that do not respond.
+    async fn absent_members(&self, plan: &PurgeReport) -> Result<Vec<NodeId>, Error> {
+        let mut staying = self.member.read(read::members)?;
+        staying.retain(|member| !plan.removes(member.record.id));
+
+        let if_absent = async |Member { record, .. }| {
+            (!self.member.responds(&record).await).then_some(record.id)
+        };
+        Ok(join_all(staying.into_iter().map(if_absent)).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the voters that would remain after the purge and that are not `absent`. Fails if
     /// they are too few to store a new data key.
-    async fn ready_voters(&self, plan: &PurgeReport) -> Result<Vec<Member>, Error> {
+    fn ready_voters(&self, plan: &PurgeReport, absent: &[NodeId]) -> Result<Vec<Member>, Error> {
         let mut staying = self.member.read(read::members)?;
         staying.retain(|member| member.role.votes() && !plan.removes(member.record.id));
 
-        let responses =
-            join_all(staying.iter().map(|voter| self.member.responds(&voter.record))).await;
-        let ready = staying
-            .iter()
-            .zip(responses)
-            .filter_map(|(voter, responds)| responds.then_some(voter.clone()));
-        let ready = Vec::from_iter(ready);
+        let mut ready = staying.clone();
+        ready.retain(|voter| !absent.contains(&voter.record.id));
 
         let with_data = |voters: &[Member]| {
             voters.iter().filter(|voter| voter.role == MemberRole::Voter).count()
@@ -76,9 +82,10 @@ impl Ca {
         timeout: Duration,
     ) -> Result<PurgeReport, Error> {
         let plan = self.plan_purge(&purge, None).await?;
-        self.secure_quorum(&plan, timeout).await?;
+        let absent = self.absent_members(&plan).await?;
+        self.secure_quorum(&plan, &self.ready_voters(&plan, &absent)?, timeout).await?;
 
-        let command = Command::Trust(TrustChange::Purge(purge.into()));
+        let command = Command::Trust(TrustChange::Purge { purge: purge.into(), absent });
         let request = NodeRequest::Command { command, origin: self.origin.clone() };
         let (_, CommandResponse::Purged(mut report)) =
             self.member.propose(request, timeout).await?
@@ -93,15 +100,19 @@ impl Ca {
         Ok(*report)
     }
 
-    /// Ensures that the remaining, responsive voters form a quorum, and that one of them is the
-    /// leader. If they are too few, other voters are first removed by ordinary membership changes,
-    /// which require those voters to cooperate.
-    async fn secure_quorum(&self, plan: &PurgeReport, timeout: Duration) -> Result<(), Error> {
+    /// Ensures that the `ready` voters form a quorum, and that one of them is the leader. If they
+    /// are too few, other voters are first removed by ordinary membership changes, which require
+    /// those voters to cooperate.
+    async fn secure_quorum(
+        &self,
+        plan: &PurgeReport,
+        ready: &[Member],
+        timeout: Duration,
+    ) -> Result<(), Error> {
         let member = &self.member;
         let mut leaving = member.read(read::members)?;
         leaving.retain(|other| other.role.votes() && plan.removes(other.record.id));
 
-        let ready = self.ready_voters(plan).await?;
         let is_ready = |id: NodeId| ready.iter().any(|voter| voter.record.id == id);
         let successor = ready.iter().map(|voter| voter.record.id).max_by_key(|id| *id == member.me);
 

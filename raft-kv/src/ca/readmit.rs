@@ -1,18 +1,43 @@
-//! Uses a token to request a new certificate for this member, under its existing ID.
+//! Lets a member return with its token if the other members no longer accept its certificate.
+//!
+//! A member cannot tell why it has no leader, so it asks, and the cluster decides. If its
+//! certificate is merely outside its validity period, it gets a new one. If it was excluded, it may
+//! have followed the attacker since, so nothing on its disk can be trusted. It then stops, and
+//! rejoins under a new ID at its next start, like a member whose disk is damaged.
+//!
+//! The token alone does not authenticate the cluster, because members keep a stolen token until an
+//! operator replaces it. The server's certificate must also lead to a root that this member trusts
+//! and does not know to be stolen. For an excluded member, the cross certificates provide that path.
 
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use raft_kv_net::MemberConnection;
-use raft_kv_pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
-use raft_kv_remote::enroll::request_readmission;
-use raft_kv_remote::find_cluster::{FoundServer, connect_with_token, find_cluster};
-use raft_kv_types::SecretString;
-use raft_kv_types::error::Error;
+use raft_kv_formats::messages::{Call, Joined, call};
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::{Endpoint, MemberConnection};
+use raft_kv_pki::certificate_response::renewed_credentials_from;
+use raft_kv_pki::{Credentials, MemberToken, NodeKey};
+use raft_kv_remote::enroll::{readmission_proof, send_with_token};
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+use raft_kv_store::read;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaResponse, ReadmitRequest, SecretString, TrustState};
+use tokio::time::timeout;
 
+use super::issue::Ca;
+use super::renewer::{RetrySchedule, replaced_roots};
+use super::tokens::belongs_to_cluster;
+use super::unstolen_roots::UnstolenRoots;
 use crate::member::config::Readmission;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::member::network::addresses::client_url;
+use crate::member::network::membership::LEADERLESS_TIMEOUT;
+use crate::recovery::damage;
 
-/// How long to wait for another member to accept or reject a certificate.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between two rounds, each of which reads the token's file.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a member finds its token, and the members to present it to.
 pub(crate) struct ReadmissionSettings {
@@ -28,43 +53,18 @@ impl ReadmissionSettings {
     }
 }
 
-/// A member's token. If the other members do not accept the member's certificate, it uses the token
-/// to obtain a new certificate, and keeps its ID and data.
-#[derive(PartialEq, Eq)]
+/// A member's token.
 pub(crate) struct ReadmissionToken {
     pub(crate) text: SecretString,
     /// The addresses of other members.
-    pub(crate) endpoints: Vec<String>,
+    endpoints: Vec<String>,
 }
 
 impl ReadmissionToken {
-    /// Whether this member needs a new certificate, because its current certificate is outside its
-    /// validity period or is rejected by the other members.
-    ///
-    /// A new certificate would not help if this member has been removed. Rejections by new members
-    /// that are still waiting for a cluster do not count either, because those members have no
-    /// trusted certificate.
-    pub(crate) async fn is_needed(&self, credentials: &Credentials) -> bool {
-        if credentials.check_date(SystemTime::now(), "").is_err() {
-            return true;
-        }
-
-        let connecting =
-            MemberConnection::connect(&self.endpoints, credentials, ConnectionPurpose::Client);
-        match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
-            Ok(Err(Error::Rejected(why))) if why.needs_new_credentials() => {}
-            _ => return false,
-        }
-
-        // If the token is malformed, the subsequent request reports that error.
-        let Ok(token) = self.text.0.parse::<MemberToken>() else { return true };
-        !matches!(connect_with_token(&token, &self.endpoints).await, Err(Error::NotDone(_)))
-    }
-
     /// Whether the other members appear to have lost their data: at least one of them is waiting
     /// for a new cluster, and none belongs to a cluster. This is always false for a join token,
     /// which cannot form a cluster.
-    pub(crate) async fn finds_no_cluster(&self) -> bool {
+    async fn finds_no_cluster(&self) -> bool {
         let Ok(MemberToken::Cluster(token)) = self.text.0.parse::<MemberToken>() else {
             return false;
         };
@@ -81,15 +81,189 @@ impl ReadmissionToken {
         is_waiting
     }
 
-    /// Requests a certificate for `key`.
-    pub(crate) async fn request(
+    /// Asks the cluster to replace the member `node` with a new member that has `key`.
+    pub(crate) async fn rejoin(
         &self,
+        node: &NodeConfig,
         old: &Credentials,
         key: &NodeKey,
-    ) -> Result<Credentials, Error> {
-        let new = request_readmission(old, key, &self.text.0, &self.endpoints).await?;
-        new.check_date(SystemTime::now(), "set the right time on all members")?;
-        Ok(new)
+    ) -> Result<Joined, Error> {
+        let request = |proof| call::RejoinWithToken {
+            proof,
+            name: node.name.clone(),
+            addr: node.advertise_addr.clone(),
+            client_url: client_url(node.client.as_ref()),
+        };
+
+        // A member that rejoins has no usable state.
+        self.send(&TrustState::default(), old, key, request).await
+    }
+
+    /// Sends a request for `key` to the cluster that a member with the state `known` and the
+    /// credentials `own` belongs to.
+    async fn send<C: Call>(
+        &self,
+        known: &TrustState,
+        own: &Credentials,
+        key: &NodeKey,
+        request: impl Fn(ReadmitRequest) -> C,
+    ) -> Result<C::Response, Error> {
+        let token: MemberToken = self.text.0.parse()?;
+        let proof = readmission_proof(own, key, &token)?;
+
+        let roots = UnstolenRoots::new(known, own);
+        let check_server = |connection: &MemberConnection| {
+            if roots.certify_member(&connection.server_chain()) {
+                return Ok(());
+            }
+            let why = format!(
+                "{} knows the token, but this member cannot verify its root; if it belongs to \
+                 your cluster, empty this member's data directory and let it join again",
+                connection.endpoint()
+            );
+            Err(Rejection::HandshakeFailed { why })
+        };
+        send_with_token(&token, &self.endpoints, check_server, |_| request(proof.clone())).await
+    }
+}
+
+/// The background task that presents the member's token to the cluster.
+pub(crate) struct ReadmissionTask {
+    ca: Arc<Ca>,
+    endpoint: Endpoint,
+    data_dir: PathBuf,
+    settings: ReadmissionSettings,
+    /// The token that the member had in the last round.
+    token: Option<SecretString>,
+    /// Whether that token may belong to another cluster than the member's leader does. An operator
+    /// gives a new token to an excluded member, which may be following the attacker.
+    is_token_foreign: bool,
+    requests: RetrySchedule,
+    /// Why the cluster rejected the last request.
+    rejection: Option<Rejection>,
+}
+
+impl ReadmissionTask {
+    pub(crate) fn new(
+        ca: Arc<Ca>,
+        endpoint: Endpoint,
+        data_dir: PathBuf,
+        settings: ReadmissionSettings,
+    ) -> Self {
+        Self {
+            ca,
+            endpoint,
+            data_dir,
+            settings,
+            token: None,
+            is_token_foreign: false,
+            requests: RetrySchedule::new(),
+            rejection: None,
+        }
+    }
+
+    /// Runs one round. While it is backing off after a rejection, it keeps returning that error.
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let mut leadership = self.ca.member.runtime.leadership();
+        let led = leadership.wait_for(|now| now.leader.is_some());
+        let has_leader = timeout(LEADERLESS_TIMEOUT, led).await.is_ok();
+
+        let Some(token) = self.settings.token() else {
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        };
+
+        // An operator who has just provided a new token should not have to wait for the backoff.
+        if self.token.as_ref() != Some(&token.text) {
+            self.token = Some(token.text.clone());
+            self.is_token_foreign = self.ca.member.has_state() && !self.is_in_state(&token);
+            self.requests = RetrySchedule::new();
+        }
+
+        if has_leader && !self.is_token_foreign {
+            self.requests = RetrySchedule::new();
+            self.rejection = None;
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        }
+        if !self.requests.is_pausing() {
+            let outcome = self.ask_cluster(&token).await;
+            self.requests.failed();
+            self.note_outcome(outcome, has_leader);
+        }
+
+        match &self.rejection {
+            Some(rejection) => Err(Error::from(rejection.clone()).into()),
+            None => Ok(NextRound::after(CHECK_INTERVAL)),
+        }
+    }
+
+    /// Whether `token` belongs to the cluster that this member's state describes.
+    fn is_in_state(&self, token: &ReadmissionToken) -> bool {
+        let member = &self.ca.member;
+        let Ok(token) = token.text.0.parse::<MemberToken>() else { return false };
+        member.read(|view| belongs_to_cluster(&token, view, &member.keyring)) == Ok(true)
+    }
+
+    fn note_outcome(&mut self, outcome: Result<(), Error>, has_leader: bool) {
+        self.rejection = None;
+        match outcome {
+            Ok(()) => self.is_token_foreign = false,
+            // An outdated token does no harm to a member that does not need it.
+            Err(Error::Rejected(rejection))
+                if has_leader && !matches!(rejection, Rejection::CertificateRejected { .. }) =>
+            {
+                self.is_token_foreign = false;
+            }
+            Err(Error::Rejected(rejection)) => {
+                tracing::warn!(
+                    error = %rejection,
+                    "this member is cut off from its cluster, and could not return with its \
+                     token; retrying"
+                );
+                self.rejection = Some(rejection);
+            }
+            // Most often the whole cluster has no quorum, which is reported elsewhere.
+            Err(error) => tracing::debug!(%error, "no member has responded to the token"),
+        }
+    }
+
+    /// Asks the cluster whether it still accepts this member, and acts on the response.
+    async fn ask_cluster(&self, token: &ReadmissionToken) -> Result<(), Error> {
+        let member = &self.ca.member;
+
+        // A member without data has never voted or stored an entry, so it can safely leave.
+        if matches!(member.current_header(), Err(Error::NotDone(_)))
+            && token.finds_no_cluster().await
+        {
+            member.has_lost_cluster.store(true, Ordering::Release);
+            let why = "the cluster that this member had joined no longer exists; restart it, and \
+                       it joins the others again";
+            member.runtime.fail(Error::Stopped(why.into()));
+            return Ok(());
+        }
+
+        let old = member.trust.credentials();
+        let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
+        let known =
+            if member.has_state() { member.read(read::trusted)? } else { Default::default() };
+
+        match token.send(&known, &old, &key, call::Readmit).await? {
+            CaResponse::Done => {}
+            CaResponse::MustRejoin => {
+                damage::record_exclusion(&self.data_dir);
+                let why = "this member was excluded by a CA rotation and has been readmitted; \
+                           restart it, and it rejoins without its old data";
+                member.runtime.fail(Error::Stopped(why.into()));
+            }
+            response => {
+                let new = renewed_credentials_from(response, &key, &old)?;
+                new.check_date(SystemTime::now(), "set the right time on all members")?;
+                let replaced_roots = replaced_roots(&known, &new);
+                self.ca
+                    .switch_credentials(Credentials { replaced_roots, ..new }, &self.endpoint)?;
+                tracing::info!("this member has obtained a new certificate with its token");
+            }
+        }
+        Ok(())
     }
 }
 
@@ -113,17 +287,15 @@ mod tests {
         }
     }
 
-    /// Regression test: a member with data could not start while the others waited for a cluster.
     #[tokio::test]
-    async fn waiting_members_do_not_reject_a_certificate() {
+    async fn an_attacker_who_knows_only_the_token_is_not_asked() {
         let token = ClusterToken::generate();
-        let credentials = LiveTrust::untrusted().unwrap().credentials();
-        for (server, is_needed) in
-            [(Server::Waiting(token.secret()), false), (Server::Member(token.secret()), true)]
-        {
-            let endpoints = vec![serve(server)];
-            let token = ReadmissionToken { text: token.to_string().into(), endpoints };
-            assert_eq!(token.is_needed(&credentials).await, is_needed);
-        }
+        let endpoints = vec![serve(Server::Member(token.secret()))];
+        let token = ReadmissionToken { text: token.to_string().into(), endpoints };
+
+        let own = LiveTrust::untrusted().unwrap().credentials();
+        let key = NodeKey::generate();
+        let error = token.send(&TrustState::default(), &own, &key, call::Readmit).await;
+        assert!(error.unwrap_err().to_string().contains("cannot verify its root"));
     }
 }

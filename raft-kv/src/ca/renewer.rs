@@ -6,7 +6,6 @@
 //! closed shortly afterwards.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::node_config::NodeConfig;
@@ -27,7 +26,6 @@ use tokio::time::Instant;
 use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner, roots_of};
-use super::readmit::{ReadmissionSettings, ReadmissionToken};
 use crate::error::StartError;
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
@@ -41,11 +39,9 @@ use crate::member::network::addresses::{client_url, hosts_of};
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between checks for an expiring certificate while no rotation is in progress.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// First pause after a failed renewal. It doubles up to [`MAX_PAUSE`].
+/// First pause after a failure. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// First pause after a failed request with the token.
-const FIRST_READMISSION_PAUSE: Duration = CATCH_UP_PAUSE.saturating_mul(2);
 /// Interval between warnings about an expiring certificate.
 const WARN_PAUSE: Duration = Duration::from_secs(3600);
 
@@ -53,17 +49,12 @@ const WARN_PAUSE: Duration = Duration::from_secs(3600);
 pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
-    readmission: Option<ReadmissionSettings>,
-    /// The token that was used in the last failed attempt at readmission.
-    rejected_token: Option<ReadmissionToken>,
     /// The current leaf certificate.
     leaf: Vec<u8>,
     /// When the current certificate is due for renewal.
     due: SystemTime,
     /// Delays renewals after a failure.
     renewals: RetrySchedule,
-    /// Delays requests with the token after a failure.
-    readmissions: RetrySchedule,
     /// The hosts that were requested in the last renewal. An external signer may omit some of them
     /// from the certificate.
     hosts: Vec<String>,
@@ -80,41 +71,34 @@ pub(crate) struct MemberRenewer {
 }
 
 /// Decides when an operation that has failed may be tried again.
-struct RetrySchedule {
+pub(super) struct RetrySchedule {
     backoff: Backoff,
     /// The end of the current pause.
     not_before: Instant,
 }
 
 impl RetrySchedule {
-    fn new(first_pause: Duration) -> Self {
-        Self { backoff: Backoff::new(first_pause, MAX_PAUSE), not_before: Instant::now() }
+    pub(super) fn new() -> Self {
+        Self { backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE), not_before: Instant::now() }
     }
 
-    fn is_pausing(&self) -> bool {
+    pub(super) fn is_pausing(&self) -> bool {
         Instant::now() < self.not_before
     }
 
-    fn failed(&mut self) {
+    pub(super) fn failed(&mut self) {
         self.not_before = Instant::now() + self.backoff.next_pause();
     }
 }
 
 impl MemberRenewer {
-    pub(crate) fn new(
-        ca: Arc<Ca>,
-        endpoint: Endpoint,
-        readmission: Option<ReadmissionSettings>,
-    ) -> Self {
+    pub(crate) fn new(ca: Arc<Ca>, endpoint: Endpoint) -> Self {
         Self {
             ca,
             endpoint,
-            readmission,
-            rejected_token: None,
             leaf: Vec::new(),
             due: SystemTime::UNIX_EPOCH,
-            renewals: RetrySchedule::new(FIRST_PAUSE),
-            readmissions: RetrySchedule::new(FIRST_READMISSION_PAUSE),
+            renewals: RetrySchedule::new(),
             hosts: Vec::new(),
             warned: None,
             failure: None,
@@ -132,85 +116,12 @@ impl MemberRenewer {
 
         self.replace_invalid().await;
         self.is_caught_up = self.is_caught_up || self.ca.member.catches_up().await;
-
-        // A running member can also be excluded, if it is partitioned from the others during a
-        // rotation.
-        let has_leader = self.ca.member.runtime.current_leadership().leader.is_some();
-        if !self.is_caught_up || !has_leader {
-            self.return_to_cluster().await;
-        }
         let pause = if self.is_caught_up { self.check().await? } else { CATCH_UP_PAUSE };
 
         match &self.failure {
             Some(error) => Err(error.clone().into()),
             None => Ok(NextRound::on_change(changes, pause)),
         }
-    }
-
-    /// Tries to rejoin with this member's token, because the member has been unable to catch up.
-    async fn return_to_cluster(&mut self) {
-        let Some(token) = self.readmission.as_ref().and_then(ReadmissionSettings::token) else {
-            return;
-        };
-        let member = self.ca.member.clone();
-
-        // An operator who has just provided a new token should not have to wait for the backoff.
-        if self.rejected_token.take_if(|rejected| *rejected != token).is_some() {
-            self.readmissions = RetrySchedule::new(FIRST_READMISSION_PAUSE);
-        }
-        if self.readmissions.is_pausing() {
-            return;
-        }
-
-        // A member without data has never voted or stored an entry, so it can safely leave.
-        if matches!(member.current_header(), Err(Error::NotDone(_)))
-            && token.finds_no_cluster().await
-        {
-            member.has_lost_cluster.store(true, Ordering::Release);
-            let why = "the cluster that this member had joined no longer exists; restart it, and \
-                       it joins the others again";
-            return member.runtime.fail(Error::Stopped(why.into()));
-        }
-
-        match self.return_with_token(&token).await {
-            Ok(()) => {
-                self.readmissions = RetrySchedule::new(FIRST_READMISSION_PAUSE);
-                self.failure.take_if(|_| is_valid_now(&member.trust.credentials()));
-            }
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "the other members do not accept this member's certificate, and it could not \
-                     get a new certificate with its token; retrying"
-                );
-                self.readmissions.failed();
-                self.rejected_token = Some(token);
-                self.failure = Some(error);
-            }
-        }
-    }
-
-    /// Uses the token to request a new certificate if the other members do not accept the current
-    /// certificate. That happens if it was issued while a clock was wrong, or if the root was
-    /// replaced while this member was offline.
-    async fn return_with_token(&mut self, token: &ReadmissionToken) -> Result<(), Error> {
-        let member = &self.ca.member;
-        let old = member.trust.credentials();
-        if !token.is_needed(&old).await {
-            return Ok(());
-        }
-
-        let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
-        let new = token.request(&old, &key).await?;
-        let trusted = member.read(raft_kv_store::read::trusted).unwrap_or_default();
-        let replaced_roots = replaced_roots(&trusted, &new);
-        self.apply_credentials(Credentials { replaced_roots, ..new })?;
-        tracing::info!("this member was readmitted with a new certificate");
-
-        // The state still lists the old roots, which must not replace the roots that were just
-        // received.
-        self.is_caught_up = false;
-        Ok(())
     }
 
     /// Brings this member's roots and certificate up to date with the state. Returns the pause
@@ -305,13 +216,8 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Saves the credentials before using them, because after a crash the member must still have
-    /// the key that other members have seen.
     fn apply_credentials(&self, credentials: Credentials) -> Result<(), Error> {
-        self.ca.on_disk(|keystore| keystore.save(&credentials))?;
-        self.ca.member.trust.swap(credentials)?;
-        self.ca.member.recheck(&self.endpoint);
-        Ok(())
+        self.ca.switch_credentials(credentials, &self.endpoint)
     }
 
     /// Renews this member's certificate if it is due, if its root is being replaced, or if it does
@@ -359,7 +265,7 @@ impl MemberRenewer {
         match self.request_certificate(credentials, hosts.clone(), keep_key).await {
             Ok(()) => {
                 self.hosts = hosts;
-                self.renewals = RetrySchedule::new(FIRST_PAUSE);
+                self.renewals = RetrySchedule::new();
                 self.failure = None;
                 tracing::info!(root = %authority.digest, "renewed this member's certificate");
             }
@@ -541,6 +447,21 @@ impl MemberRenewer {
             root: record.issuer,
             key: record.key,
         }))
+    }
+}
+
+impl Ca {
+    /// Switches this member to `credentials`. They are saved first, because after a crash the
+    /// member must still have the key that other members have seen.
+    pub(super) fn switch_credentials(
+        &self,
+        credentials: Credentials,
+        endpoint: &Endpoint,
+    ) -> Result<(), Error> {
+        self.on_disk(|keystore| keystore.save(&credentials))?;
+        self.member.trust.swap(credentials)?;
+        self.member.recheck(endpoint);
+        Ok(())
     }
 }
 

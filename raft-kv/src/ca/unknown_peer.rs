@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
-use raft_kv_net::Access;
+use raft_kv_net::{Access, VerifiedPeer};
 use raft_kv_remote::outgoing::{send_request, unexpected};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone};
@@ -31,6 +31,7 @@ use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::unstolen_roots::UnstolenRoots;
 use crate::member::context::{CATCH_UP_PAUSE, MemberContext};
 use crate::member::network::transport::MemberTransport;
 
@@ -120,15 +121,32 @@ impl UnknownPeers {
 
     async fn probe_address(&self, addr: &str) {
         let found = timeout(TIMEOUT, self.transport.others.endpoint.manager_at(addr)).await;
-        let Ok(Ok((id, key))) = found else { return };
+        let Ok(Ok(manager)) = found else { return };
+        if self.may_be_forged(&manager) {
+            return;
+        }
 
-        if self.admit(id, addr, key, Access::Replication) {
+        let id = manager.identity().node;
+        if self.admit(id, addr, manager.key(), Access::Replication) {
             tracing::info!(
                 member = %id, addr,
                 "this member has no current record of the manager at a known address, and accepts \
                  only replication from it until it has caught up"
             );
         }
+    }
+
+    /// Whether the certificate of `manager` comes from a root that is being replaced as stolen. An
+    /// attacker who led this member now could reach the cluster with the member's new certificate.
+    ///
+    /// A member that does not know the new root yet makes no distinction. It has no new certificate
+    /// to abuse, and the cluster may need it for a quorum after a crash.
+    fn may_be_forged(&self, manager: &VerifiedPeer) -> bool {
+        let known = self.member.read(raft_kv_store::read::trusted).unwrap_or_default();
+        let unstolen = UnstolenRoots::new(&known, &self.member.trust.credentials());
+        known.trusts_stolen_root()
+            && !unstolen.is_empty()
+            && !unstolen.certify_member(&manager.chain())
     }
 
     /// Asks all other members whether the manager `id` is a member, and which key it uses.
@@ -201,6 +219,7 @@ impl MemberContext {
         id: NodeId,
     ) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
         let (found, node) = self.node_records(id)?;
-        Ok(found.zip(node.map(|node| node.key)))
+        let admitted = node.filter(|node| !node.has_missed_purge);
+        Ok(found.zip(admitted.map(|node| node.key)))
     }
 }

@@ -149,8 +149,9 @@ impl Client {
         self.change(CaRequest::NodeRemove(id)).await
     }
 
-    /// Allows a node whose certificate is no longer trusted to return with a token during the next
-    /// 24 hours. A node that has been removed cannot return.
+    /// Allows an excluded node to return with a token during the next 24 hours. A client or worker
+    /// keeps its ID. A member gets a new ID, and receives its data from the other members. A node
+    /// that has been removed cannot return.
     ///
     /// # Errors
     /// Returns [`Rejection::Invalid`] for an unknown ID. The [common errors](Self#errors) for

@@ -432,7 +432,13 @@ pub struct ClusterToJoin {
     pub endpoints: Vec<String>,
 }
 
-/// How a member whose certificate is no longer trusted gets a new one.
+/// The token with which a member returns if the other members no longer accept its certificate.
+///
+/// If the certificate has merely expired, the member receives a new one and keeps its data. If a CA
+/// rotation has excluded the member, an operator must first call
+/// [`readmit_node`](crate::Client::readmit_node). The member then [stops](crate::Node::stopped),
+/// and [`is_damaged`](crate::Node::is_damaged) returns `true`. At its next start, it rejoins under a
+/// new ID and sets its old data aside.
 #[derive(Clone, Debug)]
 pub struct Readmission(TokenSource);
 

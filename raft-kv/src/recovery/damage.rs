@@ -5,6 +5,8 @@
 //! data is kept until the cluster has accepted the new ID, and is never removed if there are no
 //! other members.
 //!
+//! A member that a CA rotation has excluded takes the same path; see `ca/readmit.rs`.
+//!
 //! Raft assumes that a disk never forgets anything, so a server that has lost its state must return
 //! as a new server (thesis, §3.8).
 
@@ -28,6 +30,8 @@ use crate::member::disk::files::{failed, make_dir, remove_dir, unless_missing};
 
 /// The directories of a damaged member that are kept for inspection.
 const KEPT_DIRS: [&str; 2] = ["log", "state"];
+/// The reason that is recorded for an excluded member.
+const EXCLUDED: &str = "a CA rotation has excluded this member, so its data cannot be trusted";
 /// The timeout for a rejoin request. It is long because the request cannot be repeated if its
 /// response is lost.
 pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,6 +57,17 @@ pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
     if let Err(error) = write_private(&path, text.as_bytes()) {
         tracing::error!(%error, "failed to record the damage; the next start may not detect it");
     }
+}
+
+/// Records that the cluster has excluded this member. Its files are intact, but an attacker may have
+/// written to them, so the next start must not use them either.
+pub(crate) fn record_exclusion(dir: &Path) {
+    record_damage(dir, &StorageFailure::damaged(dir.display().to_string(), EXCLUDED));
+}
+
+/// Whether `damage` comes from [`record_exclusion`].
+pub(crate) fn is_exclusion(damage: &StorageFailure) -> bool {
+    damage.why == EXCLUDED
 }
 
 /// Returns the recorded damage, if it has not been repaired yet.

@@ -263,7 +263,9 @@ impl Service {
 
             // Streams, and requests without a certificate: see `server.rs`.
             Backup { .. } | Watch { .. } | FindCluster { .. } => Err(needs_connection()),
-            Join(_) | Rejoin { .. } | Enroll(_) | Readmit(_) => Err(needs_connection()),
+            Join(_) | Rejoin { .. } | RejoinWithToken { .. } | Enroll(_) | Readmit(_) => {
+                Err(needs_connection())
+            }
         }
     }
 

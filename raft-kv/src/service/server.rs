@@ -26,7 +26,9 @@ use crate::limits::{
 use crate::member::network::receive_snapshot::receive_snapshot;
 use crate::service::access::origin::{RequestOrigin, Reservation};
 use crate::service::handlers::backup;
-use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
+use crate::service::handlers::join::{
+    RequestedMember, join, join_as_peer, rejoin, rejoin_with_token,
+};
 use crate::service::handlers::peers::prove_to_peer;
 use crate::service::handlers::renewals::{follow, renew};
 use crate::service::start::gate::wait_for_voters;
@@ -382,6 +384,10 @@ async fn serve_join_request(
         }
         Request::Readmit(request) => {
             service.ca.response(service.ca.readmit(port, from, request).await?)
+        }
+        Request::RejoinWithToken { proof, name, addr, client_url } => {
+            let requested = RequestedMember { name, addr, client_url };
+            rejoin_with_token(service, from, proof, requested).await
         }
         Request::FindCluster { proof, new_member } => {
             let has_token = !PeerProver::is_from_peer(session, &proof);

@@ -395,7 +395,9 @@ async fn members_of_a_new_cluster_get_other_certificates() {
         announce_others(first, &list).await;
         let joined = eventually("a member joins the new cluster", join).await;
         let credentials = Credentials::new(&key, &joined.chain, &joined.roots);
-        readmit(&credentials, &token.0, &list[..1]).await.unwrap();
+        // The request is served, although this certificate is valid and needs no replacement.
+        let error = readmit(&credentials, &token.0, &list[..1]).await.unwrap_err();
+        assert!(error.to_string().contains("belongs to a member"), "{error}");
     };
 
     tokio::select! {

@@ -1,4 +1,4 @@
-//! Restarts a member that stopped because of damage on its disk.
+//! Restarts a member that stopped because it cannot use the data on its disk.
 //!
 //! The process executes itself again with the same command line, which repairs the data directory
 //! as any start does. After a limited number of restarts, the process exits instead, so that its

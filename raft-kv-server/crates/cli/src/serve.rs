@@ -316,9 +316,9 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
         return Some(readmission);
     }
 
-    // A pipe is empty after a restart. The token is not needed then, because the cluster accepted
-    // the certificate before the restart.
-    if self_restart::restarts() > 0 {
+    // A pipe is empty after a restart.
+    let is_from_pipe = JOIN_TOKEN.file(settings.token_file.as_deref()).is_some();
+    if is_from_pipe && self_restart::restarts() > 0 {
         return None;
     }
     match JOIN_TOKEN.read(settings.token_file.as_deref()) {

@@ -42,6 +42,8 @@ pub(crate) struct PeerLeaf<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Denial {
     Removed,
+    /// The node is a member that has missed a purge.
+    Excluded,
     /// The certificate has a role that the node was not given.
     WrongRole,
     /// The node has since received a certificate with another key.
@@ -59,7 +61,7 @@ pub(crate) enum Denial {
 impl Denial {
     /// Whether the denial stands even if the local state is out of date.
     pub(crate) fn is_final(self) -> bool {
-        matches!(self, Self::Removed | Self::WrongRole | Self::ReplacedKey)
+        matches!(self, Self::Removed | Self::Excluded | Self::WrongRole | Self::ReplacedKey)
     }
 
     /// Returns whether the node is likely to obtain the `needed` access if it waits briefly. A
@@ -69,7 +71,11 @@ impl Denial {
         match self {
             Self::UnknownNode | Self::UnknownKey => true,
             Self::NoState => needed == Access::Replication,
-            Self::Removed | Self::WrongRole | Self::ReplacedKey | Self::Unavailable => false,
+            Self::Removed
+            | Self::Excluded
+            | Self::WrongRole
+            | Self::ReplacedKey
+            | Self::Unavailable => false,
         }
     }
 }
@@ -136,6 +142,7 @@ impl LiveTrust {
             NodeStanding::Known(role) if role.covers(identity.role) => Ok(()),
             NodeStanding::Known(_) => Err(Denial::WrongRole),
             NodeStanding::Removed => Err(Denial::Removed),
+            NodeStanding::Excluded => Err(Denial::Excluded),
             NodeStanding::Unknown => Err(Denial::UnknownNode),
             NodeStanding::NoState => Err(Denial::NoState),
             NodeStanding::Unavailable => Err(Denial::Unavailable),
@@ -175,6 +182,10 @@ impl LiveTrust {
             Denial::NoState => return Error::NotDone(NotDone::NoState),
             Denial::Unavailable => return Error::NotDone(NotDone::ShuttingDown),
             Denial::Removed => return Rejection::NodeRemoved.into(),
+            Denial::Excluded => format!(
+                "this member was excluded, because it did not respond during `ca rotate --stolen`; \
+                 run `raft-kv node readmit {node}`, and give it a new token"
+            ),
             Denial::WrongRole => {
                 "this node was not given that role; request a new certificate".to_owned()
             }
@@ -198,10 +209,9 @@ impl LiveTrust {
         Rejection::CertificateRejected { why }.into()
     }
 
-    /// Whether a member with this ID was removed.
-    pub fn is_removed(&self, node: NodeId) -> bool {
-        let identity = Identity { node, role: Role::Manager, ..self.identity() };
-        self.standing(&identity) == NodeStanding::Removed
+    /// The identity that the member `node` has in its certificate.
+    pub(crate) fn identity_of_member(&self, node: NodeId) -> Identity {
+        Identity { node, role: Role::Manager, ..self.identity() }
     }
 
     /// Whether the local state says that the node behind an admitted connection has been removed.
@@ -243,10 +253,10 @@ impl LiveTrust {
     /// Admits the manager `node` with `key` until [`end_provisional`](Self::end_provisional) is
     /// called, even if the local state does not include the manager or has recorded another key.
     ///
-    /// Returns whether anything has changed. Nothing changes if the manager was removed, or already
-    /// has more access, or if more managers are admitted in this way than a cluster can have.
+    /// Returns whether anything has changed. Nothing changes if the manager was removed or
+    /// excluded, if it already has more access, or if more managers are admitted in this way than a cluster can have.
     pub fn admit_provisionally(&self, node: NodeId, key: KeyDigest, access: Access) -> bool {
-        if self.is_removed(node) {
+        if self.screen(&self.identity_of_member(node)).is_err() {
             return false;
         }
 

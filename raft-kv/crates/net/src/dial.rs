@@ -239,16 +239,14 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// Returns the ID and the key of the manager at `addr` (`host:port`), whether or not this member
-    /// admits it. Nothing is sent to it.
+    /// Returns the manager at `addr` (`host:port`), whether or not this member admits it. Nothing is
+    /// sent to it.
     ///
     /// # Errors
     /// The same as for [`connect_to`](Self::connect_to).
-    pub async fn manager_at(&self, addr: &str) -> Result<(NodeId, KeyDigest), Error> {
+    pub async fn manager_at(&self, addr: &str) -> Result<VerifiedPeer, Error> {
         let connection = self.dial_unadmitted(ConnectionPurpose::Join, addr, None).await?;
-        let peer =
-            connection.info.peer.as_ref().ok_or_else(|| unreachable("there is no certificate"))?;
-        Ok((peer.identity().node, peer.key()))
+        connection.info.peer.clone().ok_or_else(|| unreachable("there is no certificate"))
     }
 
     /// Checks whether the manager at `addr` (`host:port`) admits this member, whether or not this
@@ -276,7 +274,9 @@ impl Endpoint {
         node: Option<NodeId>,
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let trust = self.live().current();
-        if node.is_some_and(|node| self.live().is_removed(node)) {
+        if node
+            .is_some_and(|node| self.live().has_been_removed(&self.live().identity_of_member(node)))
+        {
             return Err(unreachable("that node was removed from the cluster"));
         }
 
@@ -301,7 +301,7 @@ impl Endpoint {
 
             // Don't send anything to a removed member, whichever address it has.
             let removed =
-                connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
+                connection.identity().is_some_and(|peer| self.live().has_been_removed(&peer));
             if removed {
                 return Err(unreachable("the member at this address was removed from the cluster"));
             }
@@ -479,6 +479,13 @@ impl MemberConnection {
         VerifiedPeer::outgoing(&self.connection.quic)
             .ok()
             .map(|peer| (peer.identity().node, peer.key()))
+    }
+
+    /// Returns the server's certificates in DER form, leaf first. On an
+    /// [unverified](Self::unverified) connection, the handshake has proved only that the server
+    /// owns the key of the leaf.
+    pub fn server_chain(&self) -> Vec<Vec<u8>> {
+        VerifiedPeer::outgoing(&self.connection.quic).map(|peer| peer.chain()).unwrap_or_default()
     }
 
     /// The access that this member grants to the member at the other end. `None` unless the

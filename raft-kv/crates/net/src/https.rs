@@ -276,7 +276,7 @@ impl LiveTrust {
 
     fn handshake_error(&self, denial: Denial, peer: &Identity) -> HandshakeError {
         let reason = match denial {
-            Denial::Removed | Denial::WrongRole => "removed",
+            Denial::Removed | Denial::Excluded | Denial::WrongRole => "removed",
             Denial::ReplacedKey | Denial::UnknownKey => REPLACED,
             Denial::UnknownNode => "unknown",
             Denial::NoState | Denial::Unavailable => "no_state",

@@ -57,6 +57,11 @@ impl VerifiedPeer {
         self.key
     }
 
+    /// The certificates that the peer has presented in DER form, leaf first.
+    pub fn chain(&self) -> Vec<Vec<u8>> {
+        self.chain.iter().map(|cert| cert.to_vec()).collect()
+    }
+
     pub(crate) fn leaf(&self) -> PeerLeaf<'_> {
         PeerLeaf { identity: self.identity, key: self.key, der: &self.chain[0] }
     }

@@ -7,6 +7,7 @@
 use std::path::Path;
 
 use raft_kv_formats::messages::{Call, call};
+use raft_kv_net::MemberConnection;
 use raft_kv_pki::certificate_response::{credentials_from, renewed_credentials_from};
 use raft_kv_pki::limits::JOIN_TIMEOUT;
 use raft_kv_pki::renewal::{store, stored_next_key};
@@ -15,13 +16,8 @@ use raft_kv_pki::{
     Credentials, MemberToken, NodeKey, TlsSessionId, UnlockKey, read_credentials_in,
     sign_possession_proof,
 };
-#[allow(
-    unused_imports,
-    reason = "`cfg(doc)` would break the links where `raft-kv` inlines them"
-)]
-use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{EnrollRequest, ReadmitRequest};
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{CaResponse, EnrollRequest, ReadmitRequest};
 
 use crate::find_cluster::connect_with_token;
 use crate::outgoing::send_with_proof;
@@ -65,13 +61,15 @@ pub async fn enroll_unlocked(
         })
     };
 
-    credentials_from(send_with_token(&token, endpoints, request).await?, &key)
+    credentials_from(send_with_token(&token, endpoints, |_| Ok(()), request).await?, &key)
 }
 
-/// Sends a request to the first member of the token's cluster that is able to serve it.
-async fn send_with_token<C: Call>(
+/// Sends a request to the first member of the token's cluster that is able to serve it. Nothing is
+/// sent to a server that `check_server` rejects.
+pub async fn send_with_token<C: Call>(
     token: &MemberToken,
     endpoints: &[String],
+    check_server: impl Fn(&MemberConnection) -> Result<(), Rejection>,
     request: impl Fn(&TlsSessionId) -> C,
 ) -> Result<C::Response, Error> {
     let mut remaining = endpoints.to_vec();
@@ -80,6 +78,11 @@ async fn send_with_token<C: Call>(
         let asked = connection.endpoint().to_owned();
         remaining.retain(|endpoint| *endpoint != asked);
 
+        match check_server(&connection) {
+            Ok(()) => {}
+            Err(_) if !remaining.is_empty() => continue,
+            Err(rejection) => return Err(rejection.into()),
+        }
         match send_with_proof(async { Ok(connection) }, &request, JOIN_TIMEOUT).await {
             // This member is still joining, so try the next one.
             Err(Error::NotDone(NotDone::NoState)) if !remaining.is_empty() => {}
@@ -88,8 +91,8 @@ async fn send_with_token<C: Call>(
     }
 }
 
-/// Requests a new certificate for a node whose certificate is no longer trusted, with a token of
-/// its role. The node keeps its ID. For certificates in files use [`readmit_in`], which can recover
+/// Requests a new certificate for a client whose certificate is no longer trusted, with a token of
+/// its role. The client keeps its ID. For certificates in files use [`readmit_in`], which can recover
 /// from a lost response.
 ///
 /// # Errors
@@ -133,14 +136,29 @@ pub async fn request_readmission(
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
     let token: MemberToken = token.parse()?;
+    let request = call::Readmit(readmission_proof(old, key, &token)?);
+
+    match send_with_token(&token, endpoints, |_| Ok(()), |_| request.clone()).await? {
+        CaResponse::Done | CaResponse::MustRejoin => {
+            let why = "it belongs to a member, which obtains its own certificates while it runs";
+            Err(Rejection::invalid("certificate", why).into())
+        }
+        response => renewed_credentials_from(response, key, old),
+    }
+}
+
+/// Builds a request for a certificate for `key`, which proves that its sender knows `token` and
+/// owns the key of the credentials `old`.
+pub fn readmission_proof(
+    old: &Credentials,
+    key: &NodeKey,
+    token: &MemberToken,
+) -> Result<ReadmitRequest, Error> {
     let request = key.request();
-    let readmission = ReadmitRequest {
+    Ok(ReadmitRequest {
         secret: token.secret().to_text().into(),
         proof: sign_possession_proof(&old.key, &request)?.into(),
         old: old.chain.first().cloned().unwrap_or_default().into(),
         request: request.into(),
-    };
-
-    let response = send_with_token(&token, endpoints, |_| call::Readmit(readmission.clone()));
-    renewed_credentials_from(response.await?, key, old)
+    })
 }

@@ -144,13 +144,11 @@ pub(crate) struct SimConnection {
 /// A member's proposal for its certificate or for a rotation.
 pub(crate) enum TrustProposal {
     /// A certificate for the member itself. The member uses it once it is recorded.
-    Certificate(SimCertificate),
+    Certificate(Box<SimCertificate>),
     /// A report of the certificates that the member has seen.
     Report,
     /// The next step of a rotation.
     Drive,
-    /// A certificate and trusted roots for an excluded member.
-    Readmission(HostId, SimCertificate),
 }
 
 /// The certificates and connections of a cluster.

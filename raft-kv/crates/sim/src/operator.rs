@@ -164,7 +164,7 @@ impl Operator {
         }
     }
 
-    /// Issues new certificates to members that have been excluded for a while.
+    /// Replaces the members that have been excluded for a while.
     fn readmit_excluded(&mut self, cluster: &mut Cluster) {
         let now = cluster.now();
         for host in 0..cluster.hosts().len() {
@@ -183,7 +183,7 @@ impl Operator {
             let excluded_host = cluster.hosts()[host].id();
             let id = cluster.hosts()[contact].id();
             if !cluster.network.is_parted(excluded_host, id) {
-                cluster.readmit(host, contact);
+                cluster.readmit(host);
             }
         }
     }

@@ -20,9 +20,7 @@ use raft_kv_types::{
 use rand::{Rng, RngCore};
 
 use crate::HostId;
-use crate::certificates::{
-    SimCertificate, SimConnection, SimCredentials, TrustProposal, TrustSettings, authority,
-};
+use crate::certificates::{SimCertificate, SimConnection, TrustProposal, TrustSettings, authority};
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent};
 use crate::scheduler::span;
 
@@ -312,7 +310,7 @@ impl Cluster {
         self.propose(
             host,
             TrustChange::Issue { node: node.into(), renewal: true, now: self.wall(host) },
-            TrustProposal::Certificate(certificate),
+            TrustProposal::Certificate(Box::new(certificate)),
         );
         false
     }
@@ -410,13 +408,8 @@ impl Cluster {
                 let max_delay = MAX_SAVE_TIME.max(self.hosts[host].speed.sync);
                 let delay = span(&mut self.streams.trust, Duration::from_micros(50), max_delay);
                 self.ca.saving_certificate.insert(host, incarnation);
-                self.scheduler.after(
-                    delay,
-                    ScheduledEvent::CertificateSaved(host, incarnation, Box::new(certificate)),
-                );
-            }
-            TrustProposal::Readmission(excluded_host, certificate) if result.is_ok() => {
-                self.readmitted(host, excluded_host, certificate)
+                self.scheduler
+                    .after(delay, ScheduledEvent::CertificateSaved(host, incarnation, certificate));
             }
             _ => {}
         }
@@ -457,48 +450,11 @@ impl Cluster {
         lately || (0..self.hosts.len()).any(rotates)
     }
 
-    /// Issues a certificate and trusted roots to an excluded member, through another running
-    /// member.
-    pub fn readmit(&mut self, excluded_host: HostId, contact: HostId) {
-        let id = self.hosts[excluded_host].id;
-        let name = self.hosts[excluded_host].name.clone();
-        let asked = self.has_proposed(
-            contact,
-            |proposal| matches!(proposal, TrustProposal::Readmission(host, _) if *host == excluded_host),
-        );
-        if asked {
-            return;
-        }
-        let Some(trusted) = self.trusted(contact) else { return };
-
-        let certificate =
-            SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
-        let now = self.wall(contact);
-        let node = certificate.record(Role::Manager, &name, now);
-        self.propose(
-            contact,
-            TrustChange::Issue { node: node.into(), renewal: true, now },
-            TrustProposal::Readmission(excluded_host, certificate),
-        );
-    }
-
-    fn readmitted(&mut self, contact: HostId, excluded_host: HostId, certificate: SimCertificate) {
-        let Some(trust_settings) = self.trust_settings(contact) else { return };
-        let member = &mut self.hosts[excluded_host];
-        // The process may have learned of newer roots in the meantime, in which case these
-        // credentials are not installed.
-        let overtaken = member.credentials.as_ref().is_some_and(|credentials| {
-            credentials.trust_settings.trust_revision > trust_settings.trust_revision
-        });
-        if member.member && member.id == certificate.node && !overtaken {
-            member.credentials = Some(SimCredentials { certificate, trust_settings });
-            // The process starts with the new files, so its existing connections are closed.
-            self.disconnect(excluded_host);
-            self.counts.readmitted += 1;
-            self.trace.line(self.scheduler.now(), || {
-                format!("m{excluded_host} is readmitted by m{contact}")
-            });
-        }
+    /// Replaces an excluded member with a new member, which has none of its data.
+    pub fn readmit(&mut self, host: HostId) {
+        self.counts.readmitted += 1;
+        self.trace.line(self.scheduler.now(), || format!("m{host} is readmitted"));
+        self.lose_disk(host);
     }
 
     /// Requests a rotation from a member and ignores the response. `number` identifies the new

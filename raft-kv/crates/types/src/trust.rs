@@ -288,6 +288,16 @@ impl TrustState {
         self.rotation_requested || self.rotation.as_ref().is_some_and(|rotation| rotation.stolen)
     }
 
+    /// The roots that are known to be stolen, but that have not been dropped yet.
+    pub fn stolen_roots(&self) -> impl Iterator<Item = &CertificateAuthority> {
+        // Until the rotation that follows a purge has begun, any root may be the attacker's.
+        let replacement = self.rotation.as_ref().filter(|_| !self.rotation_requested);
+        let replacement = replacement.map(|rotation| rotation.target);
+
+        let all = self.roots.iter().chain(&self.replaced);
+        all.filter(move |root| self.trusts_stolen_root() && Some(root.digest) != replacement)
+    }
+
     /// Whether a node whose newest certificate was issued by this root is accepted.
     pub fn accepts(&self, issuer: RootDigest) -> bool {
         self.roots.iter().chain(&self.replaced).any(|root| root.digest == issuer)
@@ -426,8 +436,11 @@ pub struct CertifiedNode {
     /// The last error when the node requested a certificate, with its time; empty if there was
     /// none.
     pub error: String,
-    /// The time until which the node may rejoin under this ID with a join token, even though its
-    /// certificate is no longer trusted; `None` if it may not.
+    /// Whether this is a member that did not respond when a purge began. Such a member is excluded
+    /// immediately: it does not know that the attacker was removed, and may follow it as its leader.
+    pub has_missed_purge: bool,
+    /// The time until which the node may return with a join token, even though it is excluded;
+    /// `None` if it may not.
     pub readmit: Option<SystemTime>,
 }
 wire_struct!(CertifiedNode {
@@ -450,6 +463,7 @@ wire_struct!(CertifiedNode {
     verified,
     token,
     error,
+    has_missed_purge,
     readmit as seconds_or_zero
 });
 
@@ -473,6 +487,8 @@ pub enum NodeStanding {
     Known(Role),
     /// The node was removed.
     Removed,
+    /// The node is a member that [has missed a purge](CertifiedNode::has_missed_purge).
+    Excluded,
     /// The node is unknown, possibly because this member has not applied its record yet.
     Unknown,
     /// This member has just joined or is being repaired, and has no records of nodes yet.
@@ -707,7 +723,12 @@ pub enum TrustChange {
         version: u64,
     },
     /// Revokes all of an attacker's access, and requests a new data key and a new root.
-    Purge(Box<Purge>),
+    Purge {
+        /// What the operator has requested.
+        purge: Box<Purge>,
+        /// The remaining members that did not respond to the proposer, and are therefore excluded.
+        absent: Vec<NodeId>,
+    },
     /// Changes nothing, but makes every member log which client asked to add, promote or remove a
     /// member. This is needed because the entry for a membership change has no author.
     MemberRequest {
@@ -748,7 +769,7 @@ wire_enum!(TrustChange {
     33 => Reseal { items },
     34 => KeySettle { id },
     35 => Unlock { key, version },
-    36 => Purge(purge),
+    36 => Purge { purge, absent },
     37 => MemberRequest { id, action },
     38 => ObjectKey { number, key },
 });
@@ -928,6 +949,9 @@ pub enum CaResponse {
     Member(Option<(MemberRecord, KeyDigest)>),
     /// The keys of the earlier certificates that are in use.
     EarlierKeysInUse(Vec<KeyDigest>),
+    /// The member that has asked for readmission was excluded, so it must discard its data and
+    /// rejoin under a new ID.
+    MustRejoin,
     /// The state of autolock.
     Lock(AutolockStatus),
     /// The data keys.
@@ -938,7 +962,7 @@ pub enum CaResponse {
 wire_enum!(CaResponse {
     1 => Status(status), 2 => Tokens(tokens), 3 => Token { id, text },
     4 => Certificate { chain, roots, issuing }, 5 => Done, 6 => Member(record),
-    7 => EarlierKeysInUse(keys),
+    7 => EarlierKeysInUse(keys), 8 => MustRejoin,
     30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
 
@@ -1018,8 +1042,7 @@ impl CaStatus {
     /// already received a newer certificate, it stops being excluded when it first connects with
     /// that certificate.
     pub fn is_excluded(&self, node: &CertifiedNode) -> bool {
-        !node
-            .has_accepted_root(|root| self.digests.contains(&root) || self.replaced.contains(&root))
+        node.is_excluded(|root| self.digests.contains(&root) || self.replaced.contains(&root))
     }
 }
 
@@ -1076,6 +1099,7 @@ impl CertifiedNode {
             verified: None,
             token: String::new(),
             error: String::new(),
+            has_missed_purge: false,
             readmit: None,
         }
     }
@@ -1143,12 +1167,12 @@ impl CertifiedNode {
         }
     }
 
-    /// Whether `is_accepted` holds both for the root of the node's newest certificate and for the
-    /// root of the certificate in use. Otherwise, the node is excluded, and a join token alone does
-    /// not readmit it.
+    /// Whether the node is excluded, so that a join token alone does not readmit it. Unless it has
+    /// missed a purge, this depends on whether `is_accepted` holds both for the root of its newest
+    /// certificate and for the root of the certificate in use.
     #[doc(hidden)] // for the other crates of raft-kv
-    pub fn has_accepted_root(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
-        is_accepted(self.issuer) && is_accepted(self.root_in_use())
+    pub fn is_excluded(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
+        self.has_missed_purge || !is_accepted(self.issuer) || !is_accepted(self.root_in_use())
     }
 
     /// Whether a use of `key` must be recorded, because other keys then lose rights: the previous

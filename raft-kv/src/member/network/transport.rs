@@ -337,6 +337,7 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Selects the untrusted connections that are closed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Untrusted {
+    /// This includes members that a purge has excluded.
     RemovedNodes,
     /// This includes connections whose certificate no longer leads to a trusted root.
     All,
@@ -372,9 +373,10 @@ impl MemberContext {
             // A member that rejoins is removed under its old ID, and still waits for its new one.
             let is_rejoining =
                 info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node);
-            is_rejoining
-                || (which == Untrusted::RemovedNodes
-                    && live.standing(&identity) != NodeStanding::Removed)
+            let is_revoked = || {
+                matches!(live.standing(&identity), NodeStanding::Removed | NodeStanding::Excluded)
+            };
+            is_rejoining || (which == Untrusted::RemovedNodes && !is_revoked())
         };
 
         let ended = endpoint.recheck(keep_open);

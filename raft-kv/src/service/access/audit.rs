@@ -225,6 +225,7 @@ impl AuditLog {
             Request::Join(_)
             | Request::Enroll(_)
             | Request::Readmit(_)
+            | Request::RejoinWithToken { .. }
             | Request::FindCluster { .. } => &self.limits.joins,
             _ => &self.limits.requests,
         };
@@ -351,7 +352,9 @@ impl AuditLog {
                 };
                 ("join", owner(&IssuedFor::Anyone, kind, &request.name))
             }
-            Request::Rejoin { name, .. } => ("rejoin", owner(&IssuedFor::Anyone, "member", name)),
+            Request::Rejoin { name, .. } | Request::RejoinWithToken { name, .. } => {
+                ("rejoin", owner(&IssuedFor::Anyone, "member", name))
+            }
             Request::Enroll(request) => ("enroll", request.name.clone()),
             Request::Readmit(_) => ("readmit", none()),
             Request::FindCluster { .. } => ("cluster-find", none()),

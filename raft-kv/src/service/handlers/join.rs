@@ -1,5 +1,5 @@
 //! Adds members to the cluster. A new member joins with a token or a peer certificate, and a
-//! damaged member rejoins under a new ID.
+//! damaged or excluded member rejoins under a new ID.
 //!
 //! A new member starts as a learner, which does not count toward the quorum (Ongaro's thesis,
 //! §4.2.1).
@@ -15,11 +15,12 @@ use raft_kv_net::RequestStream;
 use raft_kv_pki::TlsSessionId;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding, Role,
-    TrustChange,
+    ConfChange, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding,
+    ReadmitRequest, Role, TrustChange,
 };
 
 use super::peers::place_of_peer;
+use crate::ca::enroll::Port;
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::ca::tokens::AcceptedToken;
 use crate::member::clock::now_seconds;
@@ -165,21 +166,50 @@ pub(crate) async fn rejoin(
         let standing = raft_kv_store::read::standing(view, identity.node)?;
         Ok((standing, raft_kv_store::read::sealing(view)?))
     })?;
-    if standing == NodeStanding::Removed {
+    if matches!(standing, NodeStanding::Removed | NodeStanding::Excluded) {
         return Err(purged());
     }
 
-    let old = OldMember { id: identity.node, stolen: sealing.stolen };
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
+    let old = OldMember { id: identity.node, stolen: sealing.stolen };
+    replace_member(service, old, &request, requested).await
+}
 
+/// Gives a new ID to a member whose certificate is no longer accepted. Its old key takes the place
+/// of the unlock key, which has usually been replaced since the member last had contact.
+pub(crate) async fn rejoin_with_token(
+    service: &Arc<Service>,
+    from: IpAddr,
+    proof: ReadmitRequest,
+    requested: RequestedMember,
+) -> ServiceResult {
+    let (token, record) = service.ca.identify_returning(Port::Member, from, &proof).await?;
+    if !record.role.is_member() {
+        return Err(Rejection::NotAllowed { role: record.role.to_string() }.into());
+    }
+    service.ca.check_readmission(&record)?;
+
+    // A purge before this read has deleted the token, and a later purge raises the number.
+    let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
+    service.ca.still_valid(&token)?;
+    replace_member(service, OldMember { id: record.id, stolen }, &proof.request, requested).await
+}
+
+/// Removes the member `old`, and adds a learner with the key in the signing `request` in its place.
+async fn replace_member(
+    service: &Arc<Service>,
+    old: OldMember,
+    request: &[u8],
+    requested: RequestedMember,
+) -> ServiceResult {
     // A read replica stays a read replica.
-    let kind = service.member.read(raft_kv_store::read::kinds)?.remove(&identity.node);
+    let kind = service.member.read(raft_kv_store::read::kinds)?.remove(&old.id);
 
     let mut tries = 0;
     loop {
         let answered =
-            admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
+            admit_member(service, request, requested.clone(), kind, Admission::Rejoin(old)).await;
 
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
@@ -189,7 +219,7 @@ pub(crate) async fn rejoin(
             is_name_taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
         let members = service.member.runtime.read(raft_kv_store::read::members)?;
         // As long as its old ID exists, the node can retry on its own.
-        let can_ask_again = members.iter().any(|member| member.record.id == identity.node);
+        let can_ask_again = members.iter().any(|member| member.record.id == old.id);
         if !is_temporary || can_ask_again || tries == REJOIN_TRIES {
             return answered;
         }

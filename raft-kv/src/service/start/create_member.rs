@@ -20,7 +20,7 @@ use raft_kv_types::{ClusterId, Member, MemberRecord, NodeId, SnapshotMeta};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::LeafSigner;
-use crate::ca::readmit::ReadmissionToken;
+use crate::ca::readmit::ReadmissionSettings;
 use crate::ca::tokens::cluster_token_record;
 use crate::error::StartError;
 use crate::member::client_endpoint::ClientEndpoint;
@@ -244,33 +244,28 @@ pub(crate) fn store_joined_member(
 
 /// Opens the state and the log.
 ///
-/// If they are damaged, or if the log ends before the last entry that this member acknowledged,
-/// they must not be used. In that case, the member rejoins under a new ID through the members that
-/// it knows or through `endpoints`. If those members no longer accept its certificate, it needs
-/// `token`.
+/// They must not be used if they are damaged, if the log ends before the last entry that this
+/// member acknowledged, or if the member was excluded. In that case, the member rejoins under a new
+/// ID through the members that it knows or through `endpoints`. If those members no longer accept
+/// its certificate, it needs the token of `readmission`.
 pub(crate) async fn open_parts(
     dir: &DataDir,
     node: NodeConfig,
     tuning: &Tuning,
-    mut credentials: Credentials,
+    credentials: Credentials,
     keystore: Keystore,
     endpoints: &[String],
-    token: Option<&ReadmissionToken>,
+    readmission: Option<&ReadmissionSettings>,
 ) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
     let damage = match open_disk(dir, &node, tuning) {
         Ok(parts) => return Ok((parts, node, keystore)),
         Err(StartError::Storage(damage)) if damage.is_damage => damage,
         Err(other) => return Err(other),
     };
-    damage::log_damage(dir, &damage);
-
-    if let Some(token) = token
-        && token.is_needed(&credentials).await
-    {
-        let key = keystore.next_key(&credentials.key)?;
-        credentials = token.request(&credentials, &key).await?;
+    if !damage::is_exclusion(&damage) {
+        damage::log_damage(dir, &damage);
     }
-    Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints)).await
+    Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints, readmission)).await
 }
 
 fn open_disk(
@@ -342,25 +337,30 @@ async fn rejoin(
     credentials: Credentials,
     damage: StorageFailure,
     endpoints: &[String],
+    readmission: Option<&ReadmissionSettings>,
 ) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
     let endpoints = node.others(endpoints);
     if endpoints.is_empty() {
         return Err(damage::no_other_member(damage));
     }
-    let advice = format!("readmit it with a token: {}", Advice::Readmission);
-    credentials.check_date(SystemTime::now(), &advice)?;
 
     let key = NodeKey::generate();
-    let request = call::Rejoin {
-        request: key.request().into(),
-        name: node.name.clone(),
-        addr: node.advertise_addr.clone(),
-        client_url: client_url(node.client.as_ref()),
-    };
     let send = || async {
-        let connecting =
-            MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
-        Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
+        let advice = format!("readmit it with a token: {}", Advice::Readmission);
+        let outcome = if damage::is_exclusion(&damage) {
+            // Only the attacker would still accept this member's certificate.
+            let why = format!("a CA rotation has excluded this member; {advice}");
+            Err(Rejection::CertificateRejected { why }.into())
+        } else {
+            rejoin_with_certificate(&node, &credentials, &key, &endpoints, &advice).await
+        };
+
+        match (outcome, readmission.and_then(ReadmissionSettings::token)) {
+            (Err(Error::Rejected(why)), Some(token)) if why.needs_new_credentials() => {
+                Ok(token.rejoin(&node, &credentials, &key).await?)
+            }
+            (outcome, _) => Ok(outcome?),
+        }
     };
     let joined = damage::retry(send).await?;
 
@@ -377,4 +377,25 @@ async fn rejoin(
 
     let credentials = keystore.load()?;
     open_parts(dir, node_config, tuning, credentials, keystore, &endpoints, None).await
+}
+
+/// Asks the cluster for a new ID, on a connection that is authenticated with the old certificate.
+/// `advice` says what to do if that certificate has expired.
+async fn rejoin_with_certificate(
+    node: &NodeConfig,
+    credentials: &Credentials,
+    key: &NodeKey,
+    endpoints: &[String],
+    advice: &str,
+) -> Result<Joined, Error> {
+    credentials.check_date(SystemTime::now(), advice)?;
+
+    let request = call::Rejoin {
+        request: key.request().into(),
+        name: node.name.clone(),
+        addr: node.advertise_addr.clone(),
+        client_url: client_url(node.client.as_ref()),
+    };
+    let connecting = MemberConnection::connect(endpoints, credentials, ConnectionPurpose::Client);
+    send_request(connecting, request, damage::REJOIN_TIMEOUT).await
 }

@@ -26,7 +26,7 @@ use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::Ca;
 use crate::ca::join_rate_limit::JoinRateLimiter;
-use crate::ca::readmit::ReadmissionSettings;
+use crate::ca::readmit::{ReadmissionSettings, ReadmissionTask};
 use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
 use crate::ca::unknown_peer::UnknownPeers;
 use crate::error::StartError;
@@ -390,18 +390,25 @@ impl Node {
         } = startup;
         let endpoints = list.others.clone();
 
-        // Open the disk. If it is damaged, the member rejoins here under a new ID.
+        // Open the disk. A damaged or excluded member rejoins here under a new ID.
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
         let readmission = readmission.map(|readmission| ReadmissionSettings {
             readmission,
             endpoints: node.others(&endpoints),
         });
-        let token = readmission.as_ref().and_then(ReadmissionSettings::token);
-        let (parts, node, keystore) =
-            open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref())
-                .await?;
+        let (parts, node, keystore) = open_parts(
+            &dir,
+            node,
+            &tuning,
+            credentials,
+            keystore,
+            &endpoints,
+            readmission.as_ref(),
+        )
+        .await?;
 
+        let token = readmission.as_ref().and_then(ReadmissionSettings::token);
         let text = token.as_ref().map(|token| &*token.text.0);
         let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, admitted.as_ref(), list)?;
 
@@ -497,8 +504,14 @@ impl Node {
             panic!("the task {} has panicked", panicked.await)
         });
 
-        let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), readmission);
+        let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone());
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
+        if let Some(settings) = readmission {
+            let task =
+                ReadmissionTask::new(service.ca.clone(), endpoint.clone(), path.clone(), settings);
+            tasks.repeat("readmission", task, |task| task.round().boxed());
+        }
+
         let recorded = node.members.iter().map(|(_, addr)| addr);
         let addresses = recorded.chain(&member.listed).chain(&joined_through).cloned().collect();
         let unknown_peers = UnknownPeers::new(member.clone(), transport.clone(), addresses);

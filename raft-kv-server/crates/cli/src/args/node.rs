@@ -30,7 +30,7 @@ pub enum NodeCommand {
         node: String,
     },
     /// Allow a node whose certificate is no longer trusted to rejoin within one day. Members and
-    /// clients also need a join token to rejoin; workers do not
+    /// clients also need a token to rejoin; workers do not. A member rejoins without its old data
     Readmit {
         /// Name or ID of the node; the first six digits of an ID are enough
         #[arg(required_unless_present = "workers")]

@@ -369,11 +369,13 @@ impl<'a> RotationFollower<'a> {
             let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
             let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
             let excluded: Vec<_> = excluded.cloned().collect();
-            if !excluded.is_empty() && !status.rotation_requested {
+            // A purge excludes the members that are down before the rotation has even begun.
+            let is_over = status.rotation.is_none() && !status.rotation_requested;
+            if is_over && !excluded.is_empty() {
                 return Err(Failure::new(Kind::Incomplete, excluded_error(&excluded)));
             }
 
-            if (status.rotation.is_none() && !status.rotation_requested) || !wait {
+            if is_over || !wait {
                 return Ok(status);
             }
             self.skip_unattended(&status).await;
@@ -612,8 +614,9 @@ pub(super) fn status_text(status: &CaStatus) -> String {
         let pending = match status.pending.contains(&node.id) {
             true => "  PENDING".to_owned(),
             false if status.is_excluded(node) => {
-                let may_connect =
+                let is_accepted =
                     status.digests.contains(&node.issuer) || status.replaced.contains(&node.issuer);
+                let may_connect = is_accepted && !node.has_missed_purge;
                 let unless =
                     if may_connect { " unless it has received this certificate" } else { "" };
                 format!(

@@ -75,9 +75,12 @@ async fn readmit(
                          restored from a backup that is older than the worker's root, write a new \
                          join token into the file `reenroll-token` beside its certificate"
             .into(),
-        role => {
-            format!("can rejoin within one day, with its data and a join token for the role {role}")
+        Role::Manager if status.is_excluded(&node.record) => {
+            "can rejoin within one day, with the new cluster token or a join token for managers; \
+             it gets a new ID, and receives its data from the other members"
+                .into()
         }
+        role => format!("can rejoin within one day, with a join token for the role {role}"),
     };
 
     output.print(

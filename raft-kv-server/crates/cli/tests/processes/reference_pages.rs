@@ -139,6 +139,27 @@ fn threat_model() {
          certificates, create tokens, change users, add members or obtain the data keys. \
          `raft-kv cert renew --revoke-old`, `node rm` and `ca rotate --stolen` all revoke \
          it.\n\n\
+         ## With a node that missed the rotation\n\n\
+         A node that is offline during `ca rotate --stolen` still trusts the stolen root when it \
+         starts again. An attacker who can reach the node can then pose as the cluster. The \
+         following table shows what the attacker gains, and what remains of it once the node has \
+         [returned](../operate/key-compromise.md#bring-back-an-excluded-node).\n\n\
+         | node | the attacker can | after the node has returned |\n\
+         |---|---|---|\n\
+         | voter or read replica | become its leader, change its data, and serve that data to \
+         clients that trust the stolen root | nothing remains, because the member rejoins under a \
+         new ID without its data |\n\
+         | worker | start and stop its tasks, and change their secrets | the worker replaces its \
+         tasks and secrets with the cluster's. However, a task of the attacker may have taken over \
+         the machine, including the worker's key |\n\
+         | client | read its requests, including passwords, and send false responses and roots | \
+         the token replaces all of its roots. Anything that the program has cached remains until \
+         you restart it |\n\
+         | archiver | add forged changes and backups to its archive | the archive cannot be \
+         trusted from the time of the compromise, so start a new one |\n\n\
+         A member that responds when the command begins is kept with its data. If the attacker's \
+         copy had already led that member, or leads it before it has applied the purge, the \
+         attacker's changes can reach the other members. Name such a member with `--remove`.\n\n\
          ## With only the root key\n\n\
          A stolen root key lets an attacker create certificates, but members normally accept \
          only the keys that the cluster has recorded. Two risks remain.\n\n\
@@ -151,7 +172,8 @@ fn threat_model() {
          member's leader. The attacker can then rewrite the member's state, including its \
          node records, and thereby read its data and obtain its secrets. To limit this risk, \
          remove members that are permanently down, and keep only current addresses in \
-         `--join`.\n\n\
+         `--join`. During `ca rotate --stolen`, the risk ends for each member as soon as it has \
+         learned the new root.\n\n\
          The second risk arises after a restore. Clients and workers may have renewed their \
          certificates after the backup, so the cluster accepts any certificate for such a node \
          that is newer than the one in the backup. This lasts until the node connects with its \

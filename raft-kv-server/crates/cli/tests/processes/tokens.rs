@@ -347,22 +347,19 @@ fn member_excluded_from_a_rotation_is_readmitted() {
 
     // The old token pins a root that no member can prove any more.
     let mut again = start(&stolen);
-    again.running.next_message("could not get a new certificate with its token").unwrap();
+    again.running.next_message("could not return with its token").unwrap();
     drop(again);
 
     let mut again = start(&token);
     again.running.next_message(&format!("raft-kv node readmit {}", third.id)).unwrap();
     members[1].cli(&["node", "readmit", &third.id]).json();
 
-    // The member retries automatically.
-    again.running.next_message("this member was readmitted").unwrap();
-    assert_eq!(again.id, third.id);
+    // The member retries automatically, and returns as a new member.
+    again.running.next_message("rejoined with a new id").unwrap();
     wait_for_success("it serves", || again.cli(&["get", "before"]));
     assert_eq!(again.cli(&["get", "before"]).json()["count"], 1);
-    again.cli(&["put", "after", "2"]).json();
-
-    let node = members[0].cli(&["node", "show", &third.id]).json();
-    assert!(node["readmit"].is_null(), "once: {node}");
+    members[0].wait_for_voters(3);
+    assert!(members[0].members().iter().all(|member| member["id"] != third.id));
     stop_and_check_output(again, &[stolen, token]);
 }
 

@@ -188,6 +188,7 @@ mod tests {
         ("Readmit", Allowed::Admins),
         ("FindCluster", Allowed::Admins),
         ("Rejoin", Allowed::Members),
+        ("RejoinWithToken", Allowed::Admins),
         ("Auth(", Allowed::Admins),
         ("AuthQuery", Allowed::Admins),
         ("AuthQuery(Status", Allowed::All),

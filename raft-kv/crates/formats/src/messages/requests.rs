@@ -155,6 +155,10 @@ requests! {
     /// A node whose certificate is no longer trusted requests a new one with a token.
     27 => Readmit(request: ReadmitRequest) -> CaResponse =
         write(Admin, Current).served_by(JoinConnection);
+    /// Like `Rejoin`, for a member whose certificate is no longer accepted. It authenticates with a
+    /// token and its old key instead.
+    54 => RejoinWithToken { proof: ReadmitRequest, name: String, addr: String, client_url: String }
+        -> Joined = write(Admin, Current).served_by(JoinConnection);
     /// Lists the rollback points and schedules: only names and times, no keys.
     28 => Points -> PointList = read(Named, UpToDate);
     /// Streams a backup of all keys and values. If the backup will be encrypted, `key_created` is

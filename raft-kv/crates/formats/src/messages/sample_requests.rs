@@ -127,7 +127,13 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     all.extend(trust.map(Request::Trust));
     all.extend([
         Request::Enroll(enroll),
-        Request::Readmit(readmit),
+        Request::Readmit(readmit.clone()),
+        Request::RejoinWithToken {
+            proof: readmit,
+            name: "w".into(),
+            addr: "127.0.0.1:9".into(),
+            client_url: String::new(),
+        },
         Request::Points,
         Request::Backup { key_created: None },
         Request::Backup { key_created: Some(1) },

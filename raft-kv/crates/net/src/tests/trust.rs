@@ -305,7 +305,8 @@ fn a_member_compares_the_key_of_a_server_with_its_record() {
         refused(one.connect_to(&addr(&two), Some(NodeId(2))).await, "newer certificate");
         // Its record may be outdated: someone has to confirm the key.
         assert_eq!(one.live().unknown_managers().await, [NodeId(2)].into());
-        assert_eq!(one.manager_at(&addr(&two)).await.unwrap(), (NodeId(2), key_of(&real)));
+        let found = one.manager_at(&addr(&two)).await.unwrap();
+        assert_eq!((found.identity().node, found.key()), (NodeId(2), key_of(&real)));
         one.live().admit_provisionally(NodeId(2), key_of(&real), Access::Replication);
         one.connect_to(&addr(&two), Some(NodeId(2))).await.unwrap();
     });

@@ -176,7 +176,7 @@ fn trust_action(
         TrustChange::MemberRequest { id, action: MemberAction::Promote } => {
             ("member-promote-request", label(view, *id)?)
         }
-        TrustChange::Purge(_)
+        TrustChange::Purge { .. }
         | TrustChange::Reissue { .. }
         | TrustChange::VerifiedCertificates { .. }
         | TrustChange::Confirmed { .. }

@@ -47,7 +47,7 @@ impl Bench {
     }
 
     fn purge(&mut self, purge: &Purge) -> Result<PurgeReport, Rejection> {
-        match self.trust(TrustChange::Purge(purge.clone().into()))? {
+        match self.trust(TrustChange::Purge { purge: purge.clone().into(), absent: Vec::new() })? {
             CommandResponse::Purged(report) => Ok(*report),
             other => panic!("{other:?}"),
         }
@@ -198,4 +198,23 @@ fn a_stolen_member_leaves_no_other_member_or_key_behind() {
         .proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 })
         .unwrap();
     assert!(plan(&bench).unwrap_err().to_string().contains("the attacker may have its key"));
+}
+
+/// Such a member may follow the attacker, and could then win an election with the attacker's log.
+#[test]
+fn a_member_that_misses_the_purge_is_excluded_immediately() {
+    let mut bench = three_voters();
+    let purge = |absent| TrustChange::Purge { purge: Purge::default().into(), absent };
+    let error = bench.trust(purge(vec![NodeId(8), NodeId(9)])).unwrap_err();
+    assert!(error.to_string().contains("not a majority"), "{error}");
+
+    bench.trust(purge(vec![NodeId(9)])).unwrap();
+    assert_eq!(bench.standing(8), NodeStanding::Known(Role::Manager));
+    assert_eq!(bench.standing(9), NodeStanding::Excluded);
+
+    // Not even a readmission gets the member a certificate under its old ID.
+    bench.trust(TrustChange::Readmit { id: NodeId(9), until: 50 }).unwrap();
+    let node = bench.node(9).unwrap().into();
+    let error = bench.trust(TrustChange::Issue { node, renewal: true, now: 0 }).unwrap_err();
+    assert!(error.to_string().contains("new ID"), "{error}");
 }

@@ -50,6 +50,20 @@ fn signer(root: RootDigest) -> KeyDigest {
     KeyDigest(root.0)
 }
 
+/// Adds the voter `id`, with a certificate of `root`, to the voters `ids`.
+fn add_voter(bench: &mut Bench, ids: &mut Vec<NodeId>, id: NodeId, root: RootDigest, now: i64) {
+    let name = format!("m{}", id.0);
+    let node = certified(id, Role::Manager, name.clone(), root).into();
+    bench.trust(TrustChange::Issue { node, renewal: false, now }).unwrap();
+
+    let after = ConfState { voters: ids.clone(), learners: vec![id] };
+    bench.configure(ConfChange::AddLearner(member(id, &name)), after);
+
+    ids.push(id);
+    let after = ConfState { voters: ids.clone(), ..ConfState::default() };
+    bench.configure(ConfChange::Promote(id), after);
+}
+
 impl RotationTest {
     fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
@@ -57,19 +71,7 @@ impl RotationTest {
         let mut ids = vec![VOTER];
 
         for number in 0..random.random_range(2..5) {
-            let id = NodeId(20 + number);
-            let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
-            bench
-                .trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 })
-                .unwrap();
-
-            let record = member(id, &format!("m{number}"));
-            let after = ConfState { voters: ids.clone(), learners: vec![id] };
-            bench.configure(ConfChange::AddLearner(record), after);
-
-            ids.push(id);
-            let after = ConfState { voters: ids.clone(), ..ConfState::default() };
-            bench.configure(ConfChange::Promote(id), after);
+            add_voter(&mut bench, &mut ids, NodeId(20 + number), digest(1), 1);
         }
 
         // A client that never returns.
@@ -150,6 +152,10 @@ impl RotationTest {
 
         // The member may never have received its last certificate.
         let record = self.bench.view(|view| read::node(view, id)).unwrap();
+        let trusted = self.trusted();
+        if record.as_ref().is_some_and(|record| record.is_excluded(|root| trusted.accepts(root))) {
+            return self.replace(at);
+        }
         let given = record.is_some_and(|record| record.issuer == wanted);
         if given && member.leaf.root == wanted && !back || introducing {
             return;
@@ -168,6 +174,26 @@ impl RotationTest {
         } else if issued {
             self.update_excluded(at);
         }
+    }
+
+    /// An excluded member rejoins under a new ID.
+    fn replace(&mut self, at: usize) {
+        let view = self.trusted();
+        if view.trusts_stolen_root() {
+            return;
+        }
+
+        let old = self.members[at].id;
+        let mut ids = Vec::from_iter(self.members.iter().map(|member| member.id));
+        let id = NodeId(100.max(ids.iter().max().unwrap().0 + 1));
+        ids.remove(at);
+        let after = ConfState { voters: ids.clone(), ..ConfState::default() };
+        self.bench.configure(ConfChange::Remove(old), after);
+
+        let root = view.issuing_root().digest;
+        add_voter(&mut self.bench, &mut ids, id, root, self.now);
+        let leaf = Leaf { root, crossed_by: self.cross_of(root) };
+        self.members[at] = Member { id, up: true, view, leaf, excluded: false };
     }
 
     /// Notes if the certificate of a member is not accepted any more. One of a replaced root must

@@ -333,14 +333,17 @@ impl Model {
         let excluded = |known: &Node| {
             let uses_lost_root =
                 known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
-            (!accepted(&known.issuer) || uses_lost_root) && known.readmit <= now
+            !accepted(&known.issuer) || uses_lost_root
         };
 
         let returns = pays
             || known
                 .as_ref()
                 .is_some_and(|node| node.role == Role::Worker && !accepted(&node.issuer));
-        if !fits || returns && known.as_ref().is_some_and(excluded) {
+        let may_return = |known: &Node| {
+            !excluded(known) || !known.role.is_member() && (!returns || known.readmit > now)
+        };
+        if !fits || !known.as_ref().is_none_or(may_return) {
             return false;
         }
 
@@ -677,7 +680,7 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_compromi
 
     let result =
         bench.trust(TrustChange::Issue { node: with_token.into(), renewal: true, now: 51 });
-    assert!(result.unwrap_err().to_string().contains("raft-kv node readmit"));
+    assert!(result.unwrap_err().to_string().contains("was excluded"));
 
     // It has received the certificate after all.
     assert!(bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok());

@@ -64,7 +64,8 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
         TrustChange::MemberRequest { .. } => Ok(()),
         TrustChange::ObjectKey { number, key } => sealing::add_object_key(batch, *number, key),
-        TrustChange::Purge(wanted) => {
+        TrustChange::Purge { purge: wanted, absent } => {
+            nodes::exclude_absent(batch, absent)?;
             let sender = batch.command.sender.unwrap_or(batch.command.proposer);
             purge::purge(batch, wanted, sender, None)
                 .map(|report| response = CommandResponse::Purged(report.into()))
@@ -83,7 +84,7 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
             Err(Rejection::invalid("tokens", "there are more than the limit"))
         }
         TrustChange::Issue { node, .. } => nodes::validate(node),
-        TrustChange::Purge(wanted) => purge::validate(wanted),
+        TrustChange::Purge { purge: wanted, .. } => purge::validate(wanted),
         TrustChange::VerifiedCertificates { nodes }
             if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
         {

@@ -12,7 +12,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, from_seconds, to_seconds, to_seconds_or_max};
 use raft_kv_types::{
     CertifiedNode, EarlierCertificate, KeyDigest, NodeId, NodeStanding, Revocation, Role,
-    RootDigest,
+    RootDigest, TrustState,
 };
 
 use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
@@ -124,13 +124,22 @@ pub(super) fn issue(
         _ => {}
     }
 
+    // An excluded member may have followed the attacker. With a new certificate, it could win an
+    // election and replace the cluster's state with the attacker's.
+    let is_excluded = |known: &CertifiedNode| known.is_excluded(|root| trusted.accepts(root));
+    if new.role.is_member() && known.as_ref().is_some_and(is_excluded) {
+        let why =
+            "this member was excluded by a CA rotation, and must rejoin under a new ID".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    }
+
     // A known node uses a join token when its certificate is no longer trusted. A worker needs no
     // token for that.
     let returning = known.as_ref().filter(|known| {
         !new.token.is_empty() || (known.role == Role::Worker && !trusted.accepts(known.issuer))
     });
     if let Some(known) = returning {
-        check_readmission(batch.view(), known, now)?;
+        check_readmission(&trusted, known, now)?;
     }
 
     if !new.token.is_empty() {
@@ -252,13 +261,12 @@ fn with_renewal(
 /// If the node's root is still trusted, its certificate has merely expired, and a join token is
 /// sufficient. Otherwise, that root's key was compromised, and an attacker who controls the machine
 /// may also know a current join token. In that case, an operator must explicitly readmit the node.
-fn check_readmission(
-    view: &dyn StateView,
+pub fn check_readmission(
+    trusted: &TrustState,
     known: &CertifiedNode,
     now: i64,
-) -> Result<(), ApplyError> {
-    let trusted = trusted(view)?;
-    if known.has_accepted_root(|root| trusted.accepts(root))
+) -> Result<(), Rejection> {
+    if !known.is_excluded(|root| trusted.accepts(root))
         || known.readmit.is_some_and(|until| to_seconds(until) > now)
     {
         return Ok(());
@@ -268,7 +276,7 @@ fn check_readmission(
          try again",
         known.id
     );
-    Err(Rejection::CertificateRejected { why }.into())
+    Err(Rejection::CertificateRejected { why })
 }
 
 /// Records which certificates listeners have verified.
@@ -321,8 +329,21 @@ pub(super) fn confirmed(
 pub(super) fn reject_later_keys_of_excluded(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let trusted = trusted(batch.view())?;
     for record in nodes(batch.view())? {
-        if record.is_restored && !record.has_accepted_root(|root| trusted.accepts(root)) {
+        if record.is_restored && record.is_excluded(|root| trusted.accepts(root)) {
             put(batch, &CertifiedNode { is_restored: false, ..record })?;
+        }
+    }
+    Ok(())
+}
+
+/// Excludes the members that did not respond when a purge began.
+pub(super) fn exclude_absent(
+    batch: &mut ApplyBatch,
+    absent: &[NodeId],
+) -> Result<(), StorageFailure> {
+    for id in absent {
+        if let Some(record) = node(batch.view(), *id)? {
+            put(batch, &CertifiedNode { has_missed_purge: true, ..record })?;
         }
     }
     Ok(())
@@ -387,7 +408,11 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
         return Ok(NodeStanding::Removed);
     }
     if crate::members::has_joined(view, id)? {
-        let role = node(view, id)?.map(|node| node.role).filter(|role| role.is_member());
+        let record = node(view, id)?;
+        if record.as_ref().is_some_and(|record| record.has_missed_purge) {
+            return Ok(NodeStanding::Excluded);
+        }
+        let role = record.map(|node| node.role).filter(|role| role.is_member());
         return Ok(NodeStanding::Known(role.unwrap_or(Role::Manager)));
     }
     Ok(node(view, id)?.map_or(NodeStanding::Unknown, |node| NodeStanding::Known(node.role)))

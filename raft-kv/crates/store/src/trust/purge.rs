@@ -70,8 +70,10 @@ pub(crate) fn purge(
         certified::revoke_member(batch, removed.id, &removed.name)?;
     }
 
-    let revoked = revoked_members(batch.view())?;
-    if !batch.state.applied.conf.is_quorum(|id| !revoked.contains(&id)) {
+    let mut leaving = revoked_members(batch.view())?;
+    let absent = nodes(batch.view())?.into_iter().filter(|node| node.has_missed_purge);
+    leaving.extend(absent.map(|node| node.id));
+    if !batch.state.applied.conf.is_quorum(|id| !leaving.contains(&id)) {
         let why = "the remaining voters are not a majority; run `raft-kv recover --stolen` on a \
                    member that you trust";
         return Err(Rejection::invalid("members to remove", why).into());

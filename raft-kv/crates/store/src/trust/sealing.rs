@@ -133,7 +133,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
         | TrustChange::RemoveExpired { .. }
-        | TrustChange::Purge(_)
+        | TrustChange::Purge { .. }
         | TrustChange::MemberRequest { .. }
         | TrustChange::KeyNext { .. }
         | TrustChange::KeyStored { .. }

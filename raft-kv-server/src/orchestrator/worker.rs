@@ -1,12 +1,10 @@
 //! The sessions of workers over gRPC. A worker is identified only by its certificate. The errors
 //! that it receives reveal nothing about other nodes or the cluster.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join;
 use prost::Message;
-use raft_kv::certificates::Identity;
 use raft_kv::limits::{MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES, WORKER_UPDATE_BYTES};
 use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
@@ -98,12 +96,9 @@ impl WorkerService for WorkerApi {
         request: Request<Streaming<SessionRequest>>,
     ) -> RpcResult<Self::SessionStream> {
         let certificate = request.extensions().get::<ClientCertificate>();
-        let address = certificate.and_then(ClientCertificate::remote_addr);
-        let identity = certificate.map(ClientCertificate::identity);
-        let Some(Identity { node, .. }) = identity.filter(|identity| identity.role == Role::Worker)
-        else {
-            return Err(permission_denied());
-        };
+        let certificate = certificate.filter(|shown| shown.identity().role == Role::Worker);
+        let certificate = certificate.cloned().ok_or_else(permission_denied)?;
+        let node = certificate.identity().node;
 
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
         let service = Self { budget: self.budget.for_caller(Some(node)), ..self.clone() };
@@ -112,7 +107,7 @@ impl WorkerService for WorkerApi {
             clippy::disallowed_methods,
             reason = "the task serves one request, and a failure ends its stream"
         )]
-        tokio::spawn(serve(service, node, address, request.into_inner(), messages));
+        tokio::spawn(serve(service, certificate, request.into_inner(), messages));
         Ok(response)
     }
 }
@@ -120,15 +115,14 @@ impl WorkerService for WorkerApi {
 /// Serves a session until it ends, and sends the reason to the worker.
 async fn serve(
     service: WorkerApi,
-    node: NodeId,
-    address: Option<SocketAddr>,
+    certificate: ClientCertificate,
     requests: Streaming<SessionRequest>,
     messages: MessageSender,
 ) {
     let retry = Err(SessionEnd::Why(SessionEndReason::Retry));
     let result = if service.etcd.has_leader() {
         tokio::select! {
-            ended = run_session(&service, node, address, requests, &messages) => ended,
+            ended = run_session(&service, &certificate, requests, &messages) => ended,
             _ = service.etcd.own_client().lagging() => retry,
             // Stop as soon as the worker disconnects. A session that is still being opened must not
             // replace the worker's next session.
@@ -142,7 +136,7 @@ async fn serve(
         Ok(()) => return,
         Err(SessionEnd::Why(why)) => why,
         Err(SessionEnd::Failed(error)) => {
-            log_failure(node, &error);
+            log_failure(certificate.identity().node, &error);
             worker_messages::why(&error)
         }
     };
@@ -188,8 +182,7 @@ impl From<Status> for SessionEnd {
 /// Returns `Ok` if the worker has disconnected.
 async fn run_session(
     WorkerApi { etcd, dispatcher, budget }: &WorkerApi,
-    node: NodeId,
-    address: Option<SocketAddr>,
+    certificate: &ClientCertificate,
     mut requests: Streaming<SessionRequest>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
@@ -202,13 +195,15 @@ async fn run_session(
     };
 
     let OpenSession { resume, description, claims, instance } = open;
+    let node = certificate.identity().node;
     // A worker must not choose its own name. Otherwise, an operator who removes it by name might
     // remove another node.
     let name = etcd.own_client().node_name(node)?;
     let opening = SessionOpening::new(node, "")
+        .key(certificate.key().ok_or_else(protocol_error)?)
         .description(to_description(&name, description.unwrap_or_default()))
         .instance(instance)
-        .address(address.map(|address| address.to_string()).unwrap_or_default())
+        .address(certificate.remote_addr().map(|address| address.to_string()).unwrap_or_default())
         // An invalid token is treated like no token.
         .resume(Some(resume).filter(|token| token.len() == TOKEN_BYTES));
 

@@ -19,6 +19,7 @@ use super::ownership::Refusals;
 use super::presence::Presence;
 use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
+use super::token::TokenOwner;
 use super::types::{SessionOpening, SessionSettings};
 use super::worker_session::WorkerSession;
 use super::worker_state::WorkerView;
@@ -138,7 +139,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         let signal = inner.registry.add(node, id, inner.settings.max_sessions)?;
         // From here on, dropping the session also removes it from the registry, for example after
         // an error.
-        let mut session = WorkerSession::new(inner.clone(), sealer.clone(), node, id, signal);
+        let owner = TokenOwner { node, key: opening.key };
+        let mut session = WorkerSession::new(inner.clone(), sealer.clone(), owner, id, signal);
 
         // The description is stored before the session, because the session makes the worker ready.
         // A worker's first description must never be delayed by the write limit, but later
@@ -152,7 +154,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         // The opening counts as a heartbeat.
         session.slow_down(inner.presence.heard(node).await?);
 
-        let position = opening.resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
+        let position = opening.resume.and_then(|token| Some((sealer.open(owner, &token)?, token)));
         if let Some((position, token)) = position.filter(|(position, _)| position.base > 0) {
             match WorkerView::at(inner.orchestrator.store(), node, position).await {
                 Ok(held) => session.has(position, token, held),

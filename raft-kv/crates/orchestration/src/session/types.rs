@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_types::{NodeId, setters};
+use raft_kv_types::{KeyDigest, NodeId, setters};
 
 use crate::limits::{
     DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS,
@@ -17,6 +17,8 @@ use crate::types::{Labels, Object, ObjectKey, Task, TaskState, WorkerDescription
 pub struct SessionOpening {
     /// The worker, whose identity the server has verified.
     pub node: NodeId,
+    /// The key of the certificate that the worker has presented.
+    pub key: KeyDigest,
     /// The worker's description. It is stored before the session begins, so that no scheduler sees
     /// the worker without it.
     pub description: WorkerDescription,
@@ -25,12 +27,14 @@ pub struct SessionOpening {
     pub instance: u64,
     /// The address from which the worker connects, for alerts.
     pub address: String,
-    /// The worker's last token. The session continues from that state, unless the token is invalid
-    /// or its revision has been compacted. Otherwise it starts with the complete state.
+    /// The worker's last token. The session continues from that state, unless the token is
+    /// invalid, was issued for another `key`, or its revision has been compacted. Otherwise it
+    /// starts with the complete state.
     pub resume: Option<Bytes>,
 }
 
 setters!(SessionOpening {
+    key: KeyDigest,
     description: WorkerDescription,
     instance: u64,
     address: impl Into<String>,
@@ -41,7 +45,14 @@ impl SessionOpening {
     /// The request of a healthy worker with this name, an empty description and no token.
     pub fn new(node: NodeId, name: impl Into<String>) -> Self {
         let description = WorkerDescription::new(name, Bytes::new());
-        Self { node, description, instance: 0, address: String::new(), resume: None }
+        Self {
+            node,
+            key: KeyDigest::default(),
+            description,
+            instance: 0,
+            address: String::new(),
+            resume: None,
+        }
     }
 }
 

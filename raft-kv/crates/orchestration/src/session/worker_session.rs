@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::dispatcher_state::{DispatcherInner, NOTHING};
 use super::registry::{SessionId, SessionSignal};
-use super::token::{SyncPosition, TokenSealer};
+use super::token::{SyncPosition, TokenOwner, TokenSealer};
 use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
 use crate::limits::{LOST_NOTICE_HEARTBEATS, MAX_STATUSES_PER_REPORT};
@@ -31,6 +31,7 @@ const TURN_TIME: Duration = Duration::from_millis(50);
 pub struct WorkerSession<S: KeyValueStore, C: Clock> {
     handle: SessionHandle<S, C>,
     sealer: Arc<TokenSealer>,
+    owner: TokenOwner,
     signal: watch::Receiver<SessionSignal>,
     position: SyncPosition,
     token: Bytes,
@@ -76,16 +77,18 @@ impl<S: KeyValueStore, C: Clock> WorkerSession<S, C> {
     pub(super) fn new(
         inner: Arc<DispatcherInner<S, C>>,
         sealer: Arc<TokenSealer>,
-        node: NodeId,
+        owner: TokenOwner,
         id: SessionId,
         signal: watch::Receiver<SessionSignal>,
     ) -> Self {
+        let node = owner.node;
         let (slowdown, description) = Default::default();
         let context =
             SessionContext { inner, node, id, signal: signal.clone(), slowdown, description };
         Self {
             handle: SessionHandle(Arc::new(context)),
             sealer,
+            owner,
             signal,
             position: NOTHING,
             token: Bytes::new(),
@@ -210,7 +213,7 @@ impl<S: KeyValueStore, C: Clock> WorkerSession<S, C> {
             seen: step.revision,
         };
         let clock = self.clock();
-        let results_in = self.sealer.seal(context.node, position, [clock.random(), clock.random()]);
+        let results_in = self.sealer.seal(self.owner, position, [clock.random(), clock.random()]);
         let update = SessionUpdate {
             applies_to: self.token.clone(),
             results_in: results_in.clone(),

@@ -363,6 +363,23 @@ async fn give(orch: &Orch, id: &str, node: NodeId, refs: &[u8]) {
     orch.create_task(made).await.unwrap();
 }
 
+/// An attacker with a copy of the state can give a worker tasks, along with a valid token.
+#[tokio::test(start_paused = true)]
+async fn a_worker_with_a_new_certificate_receives_the_whole_state() {
+    let (_world, orch) = orchestrator();
+    give(&orch, "own", NODE, &[]).await;
+    let mut worker = TestWorker::default();
+    let mut session = member(&orch).open(SessionOpening::new(NODE, "worker")).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    drop(session);
+
+    give(&orch, "later", NODE, &[]).await;
+    let renewed = SessionOpening::new(NODE, "worker").key(raft_kv_types::KeyDigest([1; 32]));
+    let mut session = member(&orch).open(renewed.resume(worker.resume())).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    assert_eq!(worker.whole, 2);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_session_resumed_on_any_member_sends_only_changes() {
     let (world, orch) = orchestrator();

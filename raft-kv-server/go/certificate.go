@@ -31,8 +31,6 @@ const (
 	minRefusals = 3
 	// minRejections is when a rejected certificate is no longer taken for a passing fault.
 	minRejections = 3
-	// dateCheckInterval is the longest wait for the time to renew, because the clock can jump.
-	dateCheckInterval = 5 * time.Minute
 )
 
 // tokenCommands has the command that creates a token, for each role.
@@ -150,7 +148,7 @@ func (n *node) keepCertificate() {
 		n.setStanding(nil)
 	}
 
-	for due := n.identity().RenewalTime(); ; {
+	for schedule := n.identity().Schedule(); ; {
 		n.mu.Lock()
 		isRefused := n.refusals >= minRefusals
 		n.mu.Unlock()
@@ -159,14 +157,14 @@ func (n *node) keepCertificate() {
 		var err error
 		if isRefused {
 			next, err = n.rejoin()
-		} else if err = n.followTrust(due, progress); err == nil {
+		} else if err = n.followTrust(&schedule, progress); err == nil {
 			next, err = n.renew()
 		}
 
-		pause := time.Second // in case the new certificate is due already
+		pause := time.Second // for the connection with the new certificate
 		if err == nil {
 			n.switchTo(next)
-			due = next.RenewalTime()
+			schedule = next.Schedule().ReceivedAt(time.Now())
 			progress()
 		} else if n.ctx.Err() == nil {
 			pause = pauses.NextBackOff()
@@ -236,42 +234,67 @@ func (n *node) switchTo(id *identity.Identity) {
 }
 
 // followTrust stores what a member announces. It returns nil when the certificate must be renewed.
-func (n *node) followTrust(due time.Time, onMessage func()) error {
+func (n *node) followTrust(schedule *identity.Schedule, onMessage func()) error {
 	// This must not depend on the watch, which a full member can refuse.
-	if time.Now().After(due) {
+	if schedule.Wait(time.Now()) == 0 {
 		return nil
 	}
 
 	ctx, cancel := context.WithCancel(n.ctx)
 	defer cancel()
-	go func() {
-		for time.Now().Before(due) && sleep(ctx, min(time.Until(due), dateCheckInterval)) {
-		}
-		cancel()
-	}()
+	messages, failed := make(chan *pb.WatchTrustResponse), make(chan error, 1)
+	go func() { failed <- n.watchTrust(ctx, messages) }()
 
+	for schedule.Wait(time.Now()) > 0 {
+		select {
+		case trust := <-messages:
+			if err := n.learnTrust(trust, schedule); err != nil {
+				return err
+			}
+			// The pauses must keep growing while only the renewal fails.
+			if schedule.Wait(time.Now()) > 0 {
+				onMessage()
+			}
+		case err := <-failed:
+			return err
+		case <-time.After(schedule.Wait(time.Now())):
+		}
+	}
+	return nil
+}
+
+// watchTrust passes on what a member announces, until the stream fails or ctx is cancelled.
+func (n *node) watchTrust(ctx context.Context, messages chan<- *pb.WatchTrustResponse) error {
 	request := &pb.WatchTrustRequest{Endpoints: withResolved(ctx, n.endpoints())}
 	watch, err := pb.NewCertificateServiceClient(n.conn).WatchTrust(ctx, request, grpc.WaitForReady(false))
-	for err == nil {
-		var trust *pb.WatchTrustResponse
-		if trust, err = watch.Recv(); err != nil {
-			break
-		}
-		if err = n.learnMembers(trust.Managers); err != nil {
-			break
-		}
-		if !n.identity().IsIssuedBy(trust.Issuing) {
-			return nil // the new certificate comes with the roots
-		}
-		if err = n.learnRoots(trust.Roots); err == nil {
-			onMessage()
-		}
+	if err != nil {
+		return err
 	}
 
-	if time.Now().After(due) {
-		return nil
+	for {
+		trust, err := watch.Recv()
+		if err != nil {
+			return err
+		}
+		select {
+		case messages <- trust:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
 	}
-	return err
+}
+
+// learnTrust stores the announced members and roots. If certificates are now issued by a different
+// root than this node's certificate was, it brings the renewal forward.
+func (n *node) learnTrust(trust *pb.WatchTrustResponse, schedule *identity.Schedule) error {
+	if err := n.learnMembers(trust.Managers); err != nil {
+		return err
+	}
+	if !n.identity().IsIssuedBy(trust.Issuing) {
+		schedule.RootChanged(time.Now(), time.Duration(trust.RenewWithinMs)*time.Millisecond)
+		return nil // the new certificate comes with the roots
+	}
+	return n.learnRoots(trust.Roots)
 }
 
 // withResolved adds the IP addresses of the endpoints. A member names the others only to a node

@@ -439,10 +439,13 @@ type WatchTrustResponse struct {
 	// The CAs to trust from now on, in DER form. Each is its signing certificate, followed by its self-signed root if that is
 	// another certificate. Trust only the signing certificates: a company's root also certifies the CAs of other clusters.
 	Roots [][]byte `protobuf:"bytes,1,rep,name=roots,proto3" json:"roots,omitempty"`
-	// The SHA-256 digest of the root that issues certificates now. Renew a certificate of another root at once.
+	// The SHA-256 digest of the root that issues certificates now. A certificate of another root must be renewed.
 	Issuing []byte `protobuf:"bytes,2,opt,name=issuing,proto3" json:"issuing,omitempty"`
 	// The client addresses of the managers, as HOST:PORT. Empty if the caller may not learn them.
-	Managers      []string `protobuf:"bytes,3,rep,name=managers,proto3" json:"managers,omitempty"`
+	Managers []string `protobuf:"bytes,3,rep,name=managers,proto3" json:"managers,omitempty"`
+	// If the certificate must be renewed, do so at a random moment within this many milliseconds, so that a large fleet does
+	// not renew all at once. The period ends well before the rotation's deadline.
+	RenewWithinMs uint32 `protobuf:"varint,4,opt,name=renew_within_ms,json=renewWithinMs,proto3" json:"renew_within_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -498,6 +501,13 @@ func (x *WatchTrustResponse) GetManagers() []string {
 	return nil
 }
 
+func (x *WatchTrustResponse) GetRenewWithinMs() uint32 {
+	if x != nil {
+		return x.RenewWithinMs
+	}
+	return 0
+}
+
 var File_raftkv_v1_certificates_proto protoreflect.FileDescriptor
 
 const file_raftkv_v1_certificates_proto_rawDesc = "" +
@@ -524,11 +534,12 @@ const file_raftkv_v1_certificates_proto_rawDesc = "" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x14\n" +
 	"\x05roots\x18\x02 \x03(\fR\x05roots\"1\n" +
 	"\x11WatchTrustRequest\x12\x1c\n" +
-	"\tendpoints\x18\x01 \x03(\tR\tendpoints\"`\n" +
+	"\tendpoints\x18\x01 \x03(\tR\tendpoints\"\x88\x01\n" +
 	"\x12WatchTrustResponse\x12\x14\n" +
 	"\x05roots\x18\x01 \x03(\fR\x05roots\x12\x18\n" +
 	"\aissuing\x18\x02 \x01(\fR\aissuing\x12\x1a\n" +
-	"\bmanagers\x18\x03 \x03(\tR\bmanagers2\xac\x01\n" +
+	"\bmanagers\x18\x03 \x03(\tR\bmanagers\x12&\n" +
+	"\x0frenew_within_ms\x18\x04 \x01(\rR\rrenewWithinMs2\xac\x01\n" +
 	"\x11EnrollmentService\x12I\n" +
 	"\n" +
 	"EnrollNode\x12\x1c.raftkv.v1.EnrollNodeRequest\x1a\x1d.raftkv.v1.EnrollNodeResponse\x12L\n" +

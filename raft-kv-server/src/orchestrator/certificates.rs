@@ -110,12 +110,13 @@ async fn next_trust(
         roots: trust.roots,
         issuing: trust.issuing.0.to_vec().into(),
         managers: trust.managers,
+        renew_within_ms: trust.renew_within.as_millis().try_into().unwrap_or(u32::MAX),
     };
     Ok(Some((message, watch)))
 }
 
 fn issued(response: Result<CaResponse, Error>) -> Result<IssuedCertificate, Status> {
-    let CaResponse::Certificate { chain, roots, .. } = response.map_err(status)? else {
+    let CaResponse::Certificate { chain, roots } = response.map_err(status)? else {
         return Err(status(Error::Unknown(Unknown::UnreadableResponse)));
     };
     Ok(IssuedCertificate { chain, roots })

@@ -104,13 +104,11 @@ pub(crate) struct IssuedCertificate {
     pub chain: Vec<Bytes>,
     /// The trusted roots (DER).
     pub roots: Vec<Bytes>,
-    /// The root that the chain leads to.
-    pub root: RootDigest,
 }
 
 impl From<IssuedCertificate> for CaResponse {
-    fn from(IssuedCertificate { chain, roots, root }: IssuedCertificate) -> Self {
-        Self::Certificate { chain, roots, issuing: root }
+    fn from(IssuedCertificate { chain, roots }: IssuedCertificate) -> Self {
+        Self::Certificate { chain, roots }
     }
 }
 
@@ -360,8 +358,7 @@ impl Ca {
             let record = record_of(&chain[0], public_key, wanted, authority.digest)?;
             let change = TrustChange::Issue { node: record.into(), renewal, now: now_seconds() };
             let Err(error) = self.propose_trust(change).await else {
-                let root = authority.digest;
-                return Ok(IssuedCertificate { chain, roots: roots_of(&trusted), root });
+                return Ok(IssuedCertificate { chain, roots: roots_of(&trusted) });
             };
 
             // A retry helps only if the root was replaced in the meantime.

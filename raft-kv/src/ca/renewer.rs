@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::{Endpoint, SeenCertificate};
-use raft_kv_pki::renewal::due;
+use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, Subject};
 use raft_kv_rocks::state::StateDb;
@@ -49,10 +49,8 @@ const WARN_PAUSE: Duration = Duration::from_secs(3600);
 pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
-    /// The current leaf certificate.
-    leaf: Vec<u8>,
-    /// When the current certificate is due for renewal.
-    due: SystemTime,
+    /// The current leaf certificate, and when it is due for renewal.
+    scheduled: Option<(Vec<u8>, RenewalSchedule)>,
     /// Delays renewals after a failure.
     renewals: RetrySchedule,
     /// The hosts that were requested in the last renewal. An external signer may omit some of them
@@ -96,8 +94,7 @@ impl MemberRenewer {
         Self {
             ca,
             endpoint,
-            leaf: Vec::new(),
-            due: SystemTime::UNIX_EPOCH,
+            scheduled: None,
             renewals: RetrySchedule::new(),
             hosts: Vec::new(),
             warned: None,
@@ -225,18 +222,18 @@ impl MemberRenewer {
     async fn renew(&mut self, trusted: &TrustState) -> Result<(), Error> {
         let credentials = self.ca.member.trust.credentials();
         let leaf = credentials.chain.first().cloned().unwrap_or_default();
-        if self.leaf != leaf {
-            // The renewal time is randomized, so choose it only once for each certificate.
-            let (from, until) = pki::certificate_validity(&leaf)?;
-            self.leaf.clone_from(&leaf);
-            self.due = due(from, until);
-        }
+        // The renewal time is randomized, so choose it only once for each certificate.
+        let schedule = match &self.scheduled {
+            Some((scheduled, schedule)) if *scheduled == leaf => *schedule,
+            _ => RenewalSchedule::of(&credentials)?,
+        };
+        self.scheduled = Some((leaf.clone(), schedule));
 
         let authority = trusted.issuing_root();
         let has_migrated = self.is_recorded_under(authority, &leaf)?;
         let hosts = self.wanted_hosts()?;
         let lacks_host = !self.names_all(&credentials, &hosts) && hosts != self.hosts;
-        let is_due = SystemTime::now() >= self.due;
+        let is_due = schedule.wait(SystemTime::now()).is_none();
         if has_migrated {
             self.update_chain(&credentials, authority)?;
         }

@@ -8,7 +8,7 @@
 //! old" in RFC 4210, §4.4.1). A certificate from the new root is then also accepted by a node that
 //! trusts only the old root. SwarmKit rotates its root in the same way.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_kv_pki::tls::{ChainUsage, check_chain};
@@ -37,6 +37,14 @@ pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
         return Err(Rejection::invalid("deadline", why));
     }
     Ok(())
+}
+
+/// Returns the period over which `nodes` nodes spread their renewals, starting at `now`. It takes at
+/// most half of the time until `deadline`, which leaves the other half for retries.
+pub(crate) fn renewal_period(nodes: u64, deadline: SystemTime, now: SystemTime) -> Duration {
+    let needed = Duration::from_millis(nodes * 1000 / NODES_PER_SECOND);
+    let left = deadline.duration_since(now).unwrap_or_default();
+    needed.min(left) / 2
 }
 
 /// Rejects a new CA if its root or any of its intermediates shares a key with a trusted or revoked
@@ -95,7 +103,7 @@ impl Ca {
     }
 
     fn default_deadline(&self) -> Result<u64, Error> {
-        let nodes = self.member.read(raft_kv_store::read::nodes)?.len() as u64;
+        let nodes = self.member.read(raft_kv_store::read::node_count)?;
         Ok(DEFAULT_DEADLINE + nodes / NODES_PER_SECOND)
     }
 
@@ -309,5 +317,21 @@ impl Ca {
                 Ok(())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewals_are_spread_by_the_size_of_the_fleet_but_end_before_the_deadline() {
+        let now = SystemTime::now();
+        let period = |nodes, left| renewal_period(nodes, now + Duration::from_secs(left), now);
+
+        assert_eq!(period(8, MAX_DEADLINE), Duration::from_millis(200));
+        assert_eq!(period(4000, 230), Duration::from_secs(100));
+        assert_eq!(period(4000, 30), Duration::from_secs(15));
+        assert_eq!(period(4000, 0), Duration::ZERO);
     }
 }

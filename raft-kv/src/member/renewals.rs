@@ -1,17 +1,19 @@
 //! What each node may use of this member to keep its certificate current.
 //!
 //! Everything is counted by node, never by connection or stream. A node can open as many of those as
-//! it likes, so a limit or a delay that depended on their number would be under its control.
+//! it likes, so a limit that depended on their number would be under its control.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::rate_limiter::RateLimiter;
+use raft_kv_types::{NodeId, RootDigest};
+use tokio::sync::watch;
 
 use crate::limits::{MAX_CA_WATCHES_PER_NODE, MIN_RENEWAL_INTERVAL, RENEWAL_BURST};
 
@@ -24,6 +26,19 @@ pub(crate) struct Renewals {
     /// The number of open watches of each node that has any.
     watches: Mutex<BTreeMap<NodeId, usize>>,
     rate: RateLimiter<NodeId>,
+    /// What all watches send. They wait for this value rather than for changes of the state,
+    /// because every renewal is such a change, and would wake the watches of the whole fleet.
+    pub(crate) announcement: watch::Sender<Announcement>,
+}
+
+/// The part of the state that nodes watch.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Announcement {
+    pub(crate) roots: Vec<Bytes>,
+    pub(crate) issuing: RootDigest,
+    /// The deadline of the rotation in progress.
+    pub(crate) deadline: Option<SystemTime>,
+    pub(crate) managers: Vec<String>,
 }
 
 /// Counts as one watch of a node until it is dropped.
@@ -36,12 +51,12 @@ pub(crate) struct WatchSlot {
 impl Default for Renewals {
     fn default() -> Self {
         let rate = RateLimiter::new(MIN_RENEWAL_INTERVAL * RENEWAL_BURST, MAX_TRACKED_NODES);
-        Self { watches: Mutex::default(), rate }
+        Self { watches: Mutex::default(), rate, announcement: watch::Sender::default() }
     }
 }
 
 impl Renewals {
-    /// Counts a renewal of `node`. Each renewal is a log entry, and wakes the watches of all nodes.
+    /// Counts a renewal of `node`. Each renewal is a log entry.
     ///
     /// # Errors
     /// [`NotDone::LimitReached`] if the node has renewed too often.
@@ -74,10 +89,6 @@ impl Renewals {
     pub(crate) fn watching_nodes(&self) -> Vec<NodeId> {
         self.watches.lock().keys().copied().collect()
     }
-
-    pub(crate) fn watching_node_count(&self) -> usize {
-        self.watches.lock().len()
-    }
 }
 
 impl Drop for WatchSlot {
@@ -104,7 +115,7 @@ mod tests {
         let slots: Vec<_> = (0..1000).filter_map(|_| renewals.admit_watch(GREEDY).ok()).collect();
         let _other = renewals.admit_watch(OTHER).unwrap();
         assert_eq!(slots.len(), MAX_CA_WATCHES_PER_NODE);
-        assert_eq!(renewals.watching_node_count(), 2);
+        assert_eq!(renewals.watching_nodes(), [GREEDY, OTHER]);
 
         drop(slots);
         assert_eq!(renewals.watching_nodes(), [OTHER]);

@@ -336,7 +336,7 @@ impl Service {
 
         let wanted =
             CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
-        let IssuedCertificate { chain, roots, .. } =
+        let IssuedCertificate { chain, roots } =
             self.ca_for(origin).issue_request(&wanted, &request).await?;
         Ok((self.member.current_header()?, Response::Certificate { chain, roots }))
     }

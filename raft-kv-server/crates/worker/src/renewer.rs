@@ -14,7 +14,8 @@ use raft_kv_grpc::raftkv::{RenewCertificateRequest, WatchTrustRequest, WatchTrus
 use raft_kv_grpc::worker_client::Link;
 use raft_kv_pki::certificate_response::ensure_same_node;
 use raft_kv_pki::endpoints::with_resolved;
-use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_pki::renewal::{on_disk, store, stored_next_key};
+use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
 use raft_kv_pki::tls::{direct_root_of, manager_tls_config};
 use raft_kv_pki::{
@@ -39,10 +40,6 @@ const TOKEN_FILE: &str = "reenroll-token";
 /// The first pause after a failure. It doubles up to [`MAX_PAUSE`], with random jitter.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The longest wait before the date is checked again, because the system clock can jump.
-const DATE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// The minimum time between two renewals, in case a new certificate is immediately due again.
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The renewer's current state.
 #[derive(Clone, Debug)]
@@ -84,8 +81,7 @@ pub struct Renewer {
     /// The connection of the agent's session; `None` without an agent.
     link: Option<watch::Receiver<Link>>,
     standing: watch::Sender<Standing>,
-    /// When the certificate is renewed, unless a rotation comes first.
-    due: SystemTime,
+    schedule: RenewalSchedule,
 }
 
 /// Waits until the session's connection changes, and returns its new state. Without a session, it
@@ -130,7 +126,7 @@ impl Renewer {
             given,
             backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
             link: None,
-            due: renewal_time(&credentials)?,
+            schedule: RenewalSchedule::of(&credentials)?,
             standing: watch::Sender::new(Standing::stored(dir, credentials)),
         })
     }
@@ -264,7 +260,7 @@ impl Renewer {
     async fn follow(&mut self, channel: Channel) -> Result<(), Error> {
         let mut manager = CertificateServiceClient::new(channel.clone());
         // Renew before opening the watch, because a manager that is full can refuse the watch.
-        if SystemTime::now() >= self.due {
+        if self.schedule.wait(SystemTime::now()).is_none() {
             return self.renew(channel).await;
         }
 
@@ -276,28 +272,28 @@ impl Renewer {
             _ = next_link(&mut link) => return Ok(()),
         };
 
-        loop {
-            let until_due = self.due.duration_since(SystemTime::now()).unwrap_or_default();
-            let has_old_root = tokio::select! {
+        while let Some(wait) = self.schedule.wait(SystemTime::now()) {
+            tokio::select! {
                 message = changes.message() => {
                     let trust = message.map_err(error_of)?;
-                    self.learn(trust.ok_or(Error::Unknown(Unknown::ConnectionLost))?).await?
+                    self.learn(trust.ok_or(Error::Unknown(Unknown::ConnectionLost))?).await?;
                 }
-                () = sleep(until_due.min(DATE_CHECK_INTERVAL)) => false,
+                () = sleep(wait) => {}
                 _ = next_link(&mut link) => return Ok(()),
-            };
-
-            if has_old_root || SystemTime::now() >= self.due {
-                return self.renew(channel).await;
             }
-            self.standing.send_if_modified(|standing| standing.failed.take().is_some());
+
+            // The backoff must keep growing while only the renewal fails.
+            if self.schedule.wait(SystemTime::now()).is_some() {
+                self.standing.send_if_modified(|standing| standing.failed.take().is_some());
+            }
         }
+        self.renew(channel).await
     }
 
-    /// Stores and uses the announced managers and roots. Returns whether certificates are now
-    /// issued by a different root than this worker's certificate was.
-    async fn learn(&mut self, trust: WatchTrustResponse) -> Result<bool, Error> {
-        let WatchTrustResponse { roots, issuing, managers } = trust;
+    /// Stores and uses the announced managers and roots. If certificates are now issued by a
+    /// different root than this worker's certificate was, brings the renewal forward.
+    async fn learn(&mut self, trust: WatchTrustResponse) -> Result<(), Error> {
+        let WatchTrustResponse { roots, issuing, managers, renew_within_ms } = trust;
         if !managers.is_empty() && managers != self.standing.borrow().managers {
             let (path, text) = (self.dir.join(MANAGERS_FILE), managers.join("\n") + "\n");
             on_disk(move || write_private(&path, text.as_bytes())).await?;
@@ -306,8 +302,10 @@ impl Renewer {
 
         let old = self.credentials();
         if direct_root_of(&old)?.is_none_or(|root| root.0[..] != issuing) {
+            let within = Duration::from_millis(renew_within_ms.into());
+            self.schedule.root_changed(SystemTime::now(), within);
             // The new certificate comes with the roots.
-            return Ok(true);
+            return Ok(());
         }
 
         let roots = Vec::from_iter(roots.iter().map(|root| root.to_vec()));
@@ -316,7 +314,7 @@ impl Renewer {
             let stored = on_disk(move || update_credentials(&dir, &old, new)).await?;
             self.switch_to(stored)?;
         }
-        Ok(false)
+        Ok(())
     }
 
     async fn renew(&mut self, channel: Channel) -> Result<(), Error> {
@@ -395,7 +393,7 @@ impl Renewer {
     fn switch_to(&mut self, new: Credentials) -> Result<(), Error> {
         let is_renewed = new.chain != self.standing.borrow().credentials.chain;
         if is_renewed {
-            self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
+            self.schedule = RenewalSchedule::of(&new)?.received_at(SystemTime::now());
         }
         self.standing.send_modify(|standing| {
             standing.credentials = new;

@@ -10,7 +10,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"time"
 )
@@ -20,8 +19,6 @@ const (
 	memberName = "raft-kv"
 	// enrollmentName selects the connections that need no certificate.
 	enrollmentName = "enroll.raft-kv"
-	// backDate is how long before its issue a certificate is valid, in case clocks differ.
-	backDate = 48 * time.Hour
 )
 
 // Identity is a certificate with its key, and the roots that the node trusts. It never changes.
@@ -80,16 +77,6 @@ func (id *Identity) CheckDate() error {
 			"again", leaf.NotBefore.Format(time.DateTime), leaf.NotAfter.Format(time.DateTime))
 	}
 	return nil
-}
-
-// RenewalTime is random, between 50 and 80 % of the lifetime, so that a fleet does not renew at once.
-func (id *Identity) RenewalTime() time.Time {
-	from, until := id.Chain[0].NotBefore, id.Chain[0].NotAfter
-	// External signers may not back-date certificates.
-	if issued := from.Add(backDate); issued.Before(until) {
-		from = issued
-	}
-	return from.Add(time.Duration(float64(until.Sub(from)) * (0.5 + 0.3*rand.Float64())))
 }
 
 // signingCertificates returns the certificates that the node trusts: the first one of each CA. The

@@ -8,7 +8,7 @@ use crate::crypto::{Credentials, NodeKey};
 
 /// Converts a response with a certificate for `key` to credentials.
 pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials, Error> {
-    let CaResponse::Certificate { chain, roots, .. } = reply else {
+    let CaResponse::Certificate { chain, roots } = reply else {
         return Err(Error::Unknown(Unknown::UnreadableResponse));
     };
     checked_credentials(key, &chain, &roots)

@@ -26,6 +26,7 @@ mod crypto;
 pub mod endpoints;
 pub mod limits;
 pub mod renewal;
+pub mod renewal_schedule;
 pub mod renewal_status;
 pub mod tls;
 

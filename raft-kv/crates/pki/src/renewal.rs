@@ -1,42 +1,19 @@
-//! When a client or worker renews its certificate, and how it stores the result.
+//! How a client or worker stores the key and the result of a renewal.
 //!
 //! The new key is written to disk before the request is sent. If the response is lost, the request
 //! can therefore be repeated with the same key.
 
 use std::fs;
 use std::path::Path;
-use std::time::SystemTime;
 
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use rand::Rng;
 
 use crate::credential_files::{lock_credentials, update_credentials, write_private};
-use crate::crypto::{BACK_DATE, Credentials, NodeKey, certificate_validity};
+use crate::crypto::{Credentials, NodeKey};
 use crate::tls::direct_root_of;
 
 /// The key of the next certificate.
 const NEXT_KEY: &str = "next-key.pem";
-
-/// Returns the time at which to renew a certificate: a random point between 50 and 80 % of its
-/// lifetime.
-pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
-    // The lifetime starts when the certificate is issued, which is later than its start of
-    // validity. External signers may not back-date certificates.
-    let from = if from + BACK_DATE < until { from + BACK_DATE } else { from };
-
-    let life = until.duration_since(from).unwrap_or_default();
-    from + life.mul_f64(rand::rng().random_range(0.5..0.8))
-}
-
-/// When to renew the certificate of `credentials`; see [`due`].
-///
-/// # Errors
-/// [`Rejection::CertificateRejected`] if it can't be read.
-pub fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
-    let (from, until) =
-        certificate_validity(credentials.chain.first().map(Vec::as_slice).unwrap_or_default())?;
-    Ok(due(from, until))
-}
 
 /// Returns the key for the certificate that succeeds `old`. The key is stored in `dir` first, so
 /// that a request whose response was lost can be repeated with it.

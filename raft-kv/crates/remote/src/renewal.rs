@@ -12,7 +12,8 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::{ResponseStream, log_panic};
 use raft_kv_pki::certificate_response::renewed_credentials_from;
-use raft_kv_pki::renewal::{on_disk, renewal_time, store, stored_next_key};
+use raft_kv_pki::renewal::{on_disk, store, stored_next_key};
+use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use raft_kv_pki::tls::direct_root_of;
 use raft_kv_pki::{Credentials, read_credentials_in, update_credentials};
@@ -27,18 +28,12 @@ use tokio::time::Instant;
 use crate::connection::{OpenStream, RemoteConnection};
 use crate::outgoing::{content_of, decode_response, unexpected};
 
-/// Interval between checks of the files, because another process may have renewed them.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between checks if only other processes renew the files. It is shorter than the time
 /// for which a rejected certificate is retried.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two renewals.
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Clients renew at random times within this period after the root has changed.
-const RENEWAL_JITTER: Duration = Duration::from_millis(200);
 
 /// Renews the certificate in `dir` once, through a member at one of `endpoints`.
 ///
@@ -60,13 +55,13 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
     let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
-    let due = renewal_time(&credentials)?;
+    let schedule = RenewalSchedule::of(&credentials)?;
 
     let mut renewer = ClientRenewer {
         remote: Arc::downgrade(remote),
         dir,
         status,
-        due,
+        schedule,
         backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
     };
     let renewing = async move { while renewer.round().await {} };
@@ -141,7 +136,7 @@ struct ClientRenewer {
     remote: Weak<RemoteConnection>,
     dir: PathBuf,
     status: watch::Sender<RenewalStatus>,
-    due: SystemTime,
+    schedule: RenewalSchedule,
     backoff: Backoff,
 }
 
@@ -222,8 +217,9 @@ impl ClientRenewer {
         stream: &mut ResponseStream,
         message: Response,
     ) -> Result<Option<Response>, Error> {
-        let left = self.due.duration_since(SystemTime::now()).unwrap_or_default();
-        match tokio::time::timeout(left.min(FILE_CHECK_INTERVAL), stream.next()).await {
+        // The wait is short enough to notice soon if another process has renewed the files.
+        let wait = self.schedule.wait(SystemTime::now()).unwrap_or_default();
+        match tokio::time::timeout(wait, stream.next()).await {
             Err(_) => Ok(Some(message)),
             Ok(Ok(Some(frame))) => Ok(Some(decode_response(frame)?.1)),
             Ok(_) => Ok(None),
@@ -236,20 +232,20 @@ impl ClientRenewer {
         remote: &Arc<RemoteConnection>,
         message: &Response,
     ) -> Result<bool, Error> {
-        let Response::Trust(CaResponse::Certificate { roots, issuing, .. }) = message else {
+        let Response::Trust(CaResponse::Roots { roots, issuing, renew_within_ms }) = message else {
             return Err(unexpected(message));
         };
 
         let credentials = remote.credentials();
         let roots: Vec<Vec<u8>> = roots.iter().map(|root| root.to_vec()).collect();
         let has_migrated = direct_root_of(&credentials)? == Some(*issuing);
-        if has_migrated && SystemTime::now() < self.due {
-            return self.update_roots(remote, credentials, roots).await;
+        if !has_migrated {
+            self.schedule.root_changed(SystemTime::now(), Duration::from_millis(*renew_within_ms));
         }
 
-        if !has_migrated {
-            // All clients learn of a new root at the same moment.
-            tokio::time::sleep(random_part_of(RENEWAL_JITTER)).await;
+        if self.schedule.wait(SystemTime::now()).is_some() {
+            // If the root has changed, the new certificate comes with the roots.
+            return Ok(has_migrated && self.update_roots(remote, credentials, roots).await?);
         }
 
         // A process that shares the files may have renewed them already.
@@ -308,8 +304,7 @@ impl ClientRenewer {
         let renewed = self.status.borrow().renewed + u64::from(is_renewed);
         let status = RenewalStatus::of(&new, renewed)?;
         if is_renewed {
-            // Prevents a busy loop if the new certificate is due for renewal already.
-            self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
+            self.schedule = RenewalSchedule::of(&new)?.received_at(SystemTime::now());
         }
 
         remote.switch_credentials(new).await;
@@ -353,23 +348,18 @@ mod tests {
         let addr = endpoint.local_addr().to_string();
 
         let respond = move |request| {
-            let chain = match request {
+            let roots = vec![root.cert_der().to_vec().into()];
+            let reply = match request {
                 Request::Trust(CaRequest::Renew { request }) => {
-                    vec![
-                        leaf(
-                            &root,
-                            Role::Client,
-                            &request_public_key(&request).unwrap(),
-                            now + ahead,
-                        )
-                        .into(),
-                    ]
+                    let key = request_public_key(&request).unwrap();
+                    let chain = vec![leaf(&root, Role::Client, &key, now + ahead).into()];
+                    CaResponse::Certificate { chain, roots }
                 }
-                Request::Trust(CaRequest::Watch) => Vec::new(),
+                Request::Trust(CaRequest::Watch) => {
+                    CaResponse::Roots { roots, issuing: root.digest(), renew_within_ms: 0 }
+                }
                 other => panic!("{other:?}"),
             };
-            let roots = vec![root.cert_der().to_vec().into()];
-            let reply = CaResponse::Certificate { chain, roots, issuing: root.digest() };
             ServiceResult::Ok((Header::default(), Response::Trust(reply))).to_bytes()
         };
 
@@ -413,12 +403,14 @@ mod tests {
         let status = watch::Sender::new(RenewalStatus::of(&credentials, 0).unwrap());
         let endpoints = [addr];
         let remote = Arc::new(RemoteConnection::connect(&endpoints, credentials).await.unwrap());
-        let (dir, due) = (dir.path().join("missing"), SystemTime::UNIX_EPOCH);
+        let dir = dir.path().join("missing");
+        let mut schedule = RenewalSchedule::of(&remote.credentials()).unwrap();
+        schedule.root_changed(SystemTime::now(), Duration::ZERO);
         let mut renewer = ClientRenewer {
             remote: Arc::downgrade(&remote),
             dir,
             status,
-            due,
+            schedule,
             backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE),
         };
         assert!(renewer.round().await && renewer.round().await);

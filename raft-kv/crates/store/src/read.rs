@@ -57,9 +57,9 @@ pub use crate::tables::format::separate_value;
 use crate::tables::format::{StoredValue, load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
-    check_readmission, check_revocation, had_other_members, node, nodes, plan_purge, predecessors,
-    revocation, revoked_members, rotation_action, seal_step, sealing, standing, token, tokens,
-    trusted,
+    check_readmission, check_revocation, had_other_members, node, node_count, nodes, plan_purge,
+    predecessors, revocation, revoked_members, rotation_action, seal_step, sealing, standing,
+    token, tokens, trusted,
 };
 use crate::{history, members, trust};
 

@@ -130,9 +130,7 @@ pub enum NotDone {
     DiskFull,
     /// The client has used up its share of a limited resource, such as watches. The share is
     /// smaller when many clients use the same resource.
-    #[error(
-        "this client has used up its share of the {what}; close some of them, or try again later"
-    )]
+    #[error("this client has used up its share of the {what}; use fewer, or try again later")]
     LimitReached {
         /// The resource that is limited, for example `backups in progress`.
         what: String,

@@ -933,14 +933,20 @@ pub enum CaResponse {
     },
     /// A certificate and the trusted roots.
     Certificate {
-        /// The certificate followed by its intermediates, in DER form. Empty if no certificate was
-        /// requested.
+        /// The certificate followed by its intermediates, in DER form.
         chain: Vec<Bytes>,
+        /// All trusted roots, in DER form.
+        roots: Vec<Bytes>,
+    },
+    /// A message of [`CaRequest::Watch`].
+    Roots {
         /// All trusted roots, in DER form.
         roots: Vec<Bytes>,
         /// The root that issues certificates now. A node whose certificate was issued by another
         /// root must renew it.
         issuing: RootDigest,
+        /// The number of milliseconds within which such a node should renew, at a random moment.
+        renew_within_ms: u64,
     },
     /// The request succeeded and has no other result.
     Done,
@@ -961,8 +967,9 @@ pub enum CaResponse {
 }
 wire_enum!(CaResponse {
     1 => Status(status), 2 => Tokens(tokens), 3 => Token { id, text },
-    4 => Certificate { chain, roots, issuing }, 5 => Done, 6 => Member(record),
+    4 => Certificate { chain, roots }, 5 => Done, 6 => Member(record),
     7 => EarlierKeysInUse(keys), 8 => MustRejoin,
+    9 => Roots { roots, issuing, renew_within_ms },
     30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
 

@@ -391,7 +391,7 @@ async fn admit_member(
     let token_id = token.map_or(String::new(), |token| token.id.clone());
     let wanted =
         CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(id, Role::Manager, name) };
-    let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;
+    let IssuedCertificate { chain, roots } = service.ca.issue_request(&wanted, request).await?;
     if let Some(token) = token {
         service.ca.confirm_token(id, token).await?;
     }

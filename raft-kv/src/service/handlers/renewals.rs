@@ -2,7 +2,7 @@
 //! renew. Both are shared by QUIC and gRPC.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -16,18 +16,18 @@ use raft_kv_types::{CaResponse, NodeId, RootDigest};
 use tokio::sync::watch;
 
 use crate::ca::issue::{Ca, roots_of};
-use crate::member::renewals::WatchSlot;
+use crate::ca::rotation::renewal_period;
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::member::renewals::{Announcement, WatchSlot};
 use crate::service::access::worker_access::{is_direct, managers};
 use crate::service::connection::{encode_response, send_response};
 use crate::service::context::Service;
 use crate::service::opaque::Opaque;
 
-/// Changes within this period are reported together. Most changes affect only individual nodes, and
-/// are of no interest to other clients.
+/// Changes of the state within this period are announced together. Most of them affect only
+/// individual nodes, and are of no interest to the others.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// Each renewal wakes every node's watch, so the period grows with the number of nodes. Each watch
-/// waits for a random fraction of it, so that a whole fleet does not renew at the same moment.
-const BATCH_PERIOD_PER_NODE: Duration = Duration::from_millis(20);
 
 /// The error for a caller that has no certificate from this cluster.
 pub(crate) fn no_certificate() -> Rejection {
@@ -74,6 +74,9 @@ pub struct ClusterTrust {
     /// The root that issues certificates now. A node whose certificate was issued by another root
     /// must renew it.
     pub issuing: RootDigest,
+    /// The period within which such a node should renew, at a random moment. It ends well before
+    /// the rotation's deadline, and is zero if no rotation is in progress.
+    pub renew_within: Duration,
     /// The client addresses of the voters, as `HOST:PORT`. Empty if the node may not learn them.
     pub managers: Vec<String>,
 }
@@ -85,8 +88,7 @@ pub struct TrustWatch {
     node: NodeId,
     /// Whether the node may learn where the managers are.
     shows_managers: bool,
-    last: Option<ClusterTrust>,
-    changes: watch::Receiver<u64>,
+    announcements: watch::Receiver<Announcement>,
     /// Completes when the member falls behind or stops.
     departure: BoxFuture<'static, ()>,
     _slot: WatchSlot,
@@ -108,20 +110,21 @@ impl TrustWatch {
                 _ = ended.wait_for(Option::is_some) => {}
             }
         };
-        let mut watch = Self {
-            service: Opaque::new(Arc::downgrade(service)),
-            node,
-            shows_managers: false,
-            last: None,
-            changes: member.runtime.trust_changes(),
-            departure: departure.boxed(),
-            _slot: slot,
-        };
 
         // Start with an up-to-date state, so that the client does not return to outdated roots.
         member.barrier(member.runtime.request_timeout()).await?;
-        watch.shows_managers = is_direct(member, endpoints).await;
-        Ok(watch)
+        update_announcement(member)?;
+        let mut announcements = member.renewals.announcement.subscribe();
+        announcements.mark_changed();
+
+        Ok(Self {
+            service: Opaque::new(Arc::downgrade(service)),
+            node,
+            shows_managers: is_direct(member, endpoints).await,
+            announcements,
+            departure: departure.boxed(),
+            _slot: slot,
+        })
     }
 
     /// Returns the current state on the first call, and waits for a change on each later call.
@@ -131,41 +134,59 @@ impl TrustWatch {
     /// # Errors
     /// Returns [`Error::Stopped`] if the member's state cannot be read.
     pub async fn next(&mut self) -> Result<Option<ClusterTrust>, Error> {
-        loop {
-            // This comes before the state is read, so that no later change is missed.
-            self.changes.mark_unchanged();
-            let Some((trust, delay)) = self.read()? else { return Ok(None) };
-            if self.last.as_ref() != Some(&trust) {
-                self.last = Some(trust.clone());
-                return Ok(Some(trust));
-            }
+        let is_open = tokio::select! {
+            biased;
+            changed = self.announcements.changed() => changed.is_ok(),
+            () = &mut self.departure => false,
+        };
+        let Some(service) = self.service.upgrade().filter(|_| is_open) else { return Ok(None) };
 
-            let changed = async {
-                self.changes.changed().await.ok()?;
-                tokio::time::sleep(delay).await;
-                Some(())
-            };
-            tokio::select! {
-                () = &mut self.departure => return Ok(None),
-                changed = changed => if changed.is_none() { return Ok(None) },
-            }
-        }
+        let Announcement { roots, issuing, deadline, managers } =
+            self.announcements.borrow_and_update().clone();
+        let nodes = service.member.read(raft_kv_store::read::node_count)?;
+        let period = |deadline| renewal_period(nodes, deadline, SystemTime::now());
+        Ok(Some(ClusterTrust {
+            roots,
+            issuing,
+            renew_within: deadline.map(period).unwrap_or_default(),
+            managers: if self.shows_managers { managers } else { Vec::new() },
+        }))
     }
+}
 
-    /// Returns the current state, and how long to wait for further changes after the next change.
-    fn read(&self) -> Result<Option<(ClusterTrust, Duration)>, Error> {
-        let Some(service) = self.service.upgrade() else { return Ok(None) };
-        let member = &service.member;
+/// Runs one round of the background task that passes changes of the state on to the watches.
+pub(crate) async fn announce_changes(member: &MemberContext) -> RoundResult {
+    let mut changes = member.runtime.trust_changes();
+    changes.mark_unchanged();
+
+    if member.has_state() {
+        update_announcement(member)?;
+    }
+    tokio::time::sleep(BATCH_PERIOD).await;
+    Ok(NextRound::on_change(changes, Duration::MAX))
+}
+
+fn update_announcement(member: &MemberContext) -> Result<(), Error> {
+    let read = || {
         let trusted = member.read(raft_kv_store::read::trusted)?;
-        let trust = ClusterTrust {
+        Ok(Announcement {
             roots: roots_of(&trusted),
             issuing: trusted.issuing_root().digest,
-            managers: if self.shows_managers { managers(member)? } else { Vec::new() },
-        };
+            deadline: trusted.rotation.as_ref().map(|rotation| rotation.deadline),
+            managers: managers(member)?,
+        })
+    };
 
-        let spread = BATCH_PERIOD_PER_NODE * member.renewals.watching_node_count() as u32;
-        Ok(Some((trust, BATCH_PERIOD + spread.mul_f64(rand::random()))))
-    }
+    // The state is read under the channel's lock, so that an older state cannot replace a newer one.
+    let mut outcome = Ok(());
+    member.renewals.announcement.send_if_modified(|announced| match read() {
+        Ok(current) => std::mem::replace(announced, current) != *announced,
+        Err(error) => {
+            outcome = Err(error);
+            false
+        }
+    });
+    outcome
 }
 
 impl std::fmt::Debug for TrustWatch {
@@ -194,8 +215,9 @@ async fn send_trust(service: &Arc<Service>, stream: &mut RequestStream) -> Resul
     let node = stream.identity.ok_or_else(no_certificate)?.node;
     let mut watch = TrustWatch::open(service, node, Vec::new()).await?;
 
-    while let Some(ClusterTrust { roots, issuing, .. }) = watch.next().await? {
-        let roots = CaResponse::Certificate { chain: Vec::new(), roots, issuing };
+    while let Some(ClusterTrust { roots, issuing, renew_within, .. }) = watch.next().await? {
+        let renew_within_ms = renew_within.as_millis().try_into().unwrap_or(u64::MAX);
+        let roots = CaResponse::Roots { roots, issuing, renew_within_ms };
         let frame = encode_response(stream, service.ca.response(roots));
         if stream.send(frame).await.is_err() {
             break;

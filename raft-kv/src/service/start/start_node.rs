@@ -70,7 +70,7 @@ use crate::service::context::Service;
 use crate::service::exit_guard::ExitGuard;
 use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::retention::RetentionTask;
-use crate::service::handlers::{quota, rollback_points};
+use crate::service::handlers::{quota, renewals, rollback_points};
 use crate::service::node::{Node, check_stored_name};
 use crate::service::requests_in_progress::RequestsInProgress;
 use crate::service::server;
@@ -624,6 +624,9 @@ fn spawn_maintenance_tasks(
 ) {
     let member = &service.member;
     tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
+    tasks.repeat("trust-watches", member.clone(), |member| {
+        renewals::announce_changes(member).boxed()
+    });
     tasks.once("unlock-key", service.ca.clone().serve_unlock_key(dir.clone()));
     tasks.repeat("rollback-points", member.clone(), |member| {
         rollback_points::run_schedules(member).boxed()

@@ -16,7 +16,9 @@ mod sealing;
 mod tokens;
 
 pub use change::{change, validate};
-pub use nodes::{EXPIRY_TIME, check_node, check_readmission, check_revocation, standing};
+pub use nodes::{
+    EXPIRY_TIME, check_node, check_readmission, check_revocation, node_count, standing,
+};
 pub(crate) use nodes::{
     admit, admit_proposer, count_as_new, revoke_member, revoke_remaining_managers,
     store_epoch_member,

@@ -52,7 +52,8 @@ pub(super) fn validate(node: &CertifiedNode) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
+/// Returns the number of nodes, without reading their records.
+pub fn node_count(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(load(view, Table::Trust, COUNT)?.unwrap_or(0))
 }
 
@@ -62,7 +63,7 @@ pub(super) fn put(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), 
             batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id))
         }
         None => {
-            let count = count(batch.view())? + 1;
+            let count = node_count(batch.view())? + 1;
             batch.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
         }
     }
@@ -72,7 +73,7 @@ pub(super) fn put(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), 
 }
 
 pub(super) fn forget(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
-    let count = count(batch.view())?.saturating_sub(1);
+    let count = node_count(batch.view())?.saturating_sub(1);
     batch.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
     batch.overlay.remove(Table::Trust, node_key(record.id));
     batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id));
@@ -114,7 +115,7 @@ pub(super) fn issue(
                     .into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
-        None if count(batch.view())? >= MAX_NODES => {
+        None if node_count(batch.view())? >= MAX_NODES => {
             let why = format!(
                 "there are already {MAX_NODES}, which is the limit; remove unused ones with \
                 `raft-kv node rm`"

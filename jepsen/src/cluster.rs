@@ -438,6 +438,17 @@ impl Cluster {
         self.launch(index, self.command(index, self.build_of(index), &["start"]))
     }
 
+    /// Restarts a member from its data with a join token, and waits until it serves.
+    ///
+    /// # Errors
+    /// See [`restart`](Self::restart).
+    pub fn restart_with_token(&mut self, index: usize, token: &str) -> Result<(), String> {
+        let mut command = self.command(index, self.build_of(index), &["start"]);
+        command.env(TOKEN, token);
+        self.launch(index, command)?;
+        self.await_serving(index)
+    }
+
     /// Describes every member whose process has exited unexpectedly, with its exit status.
     pub fn exited(&mut self) -> Vec<String> {
         let running = self.members.iter_mut().filter_map(|member| member.process.as_mut());

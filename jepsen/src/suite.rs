@@ -72,7 +72,7 @@ pub const SUITES: &[Suite] = &[
         name: "trust",
         about: "the CA and join tokens are rotated, clients are evicted, keys are rolled back",
         nodes: "3",
-        nemesis: "rotate-ca,rotate-ca-twice,abort-ca-rotation,rotate-tokens,evict,stolen-ca-key,rollback,kill-leader",
+        nemesis: "rotate-ca,rotate-ca-twice,abort-ca-rotation,rotate-tokens,evict,stolen-ca-key,stolen-disk,rollback,kill-leader",
         workload: "register,set,rollback",
     },
     Suite {

@@ -36,11 +36,17 @@ pub(super) const FAULTS: &[Fault] = &[
 /// Copies the directory of a member while it is stopped for a moment, and restarts it.
 pub(super) fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), String> {
     cluster.kill(index)?;
-    let data = cluster.members()[index].data_dir.clone();
-    let image = image_of(&data);
-    let _ = fs::remove_dir_all(&image);
-    copy(&data, &image)?;
+    copy_data_dir(cluster, index)?;
     cluster.restart(&[index])
+}
+
+/// Copies the directory of a member that is stopped or paused, and returns the path of the copy.
+pub(super) fn copy_data_dir(cluster: &Cluster, index: usize) -> Result<PathBuf, String> {
+    let data = &cluster.members()[index].data_dir;
+    let image = image_of(data);
+    let _ = fs::remove_dir_all(&image);
+    copy(data, &image)?;
+    Ok(image)
 }
 
 /// Replaces the member's data with the image. The member starts to serve, learns from the others

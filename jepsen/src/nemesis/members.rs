@@ -135,7 +135,7 @@ pub(super) fn join(context: &mut FaultContext, index: usize) -> Result<(), Strin
     context.cluster.await_voters()
 }
 
-fn add_temporary(context: &mut FaultContext) -> Result<(), String> {
+pub(super) fn add_temporary(context: &mut FaultContext) -> Result<(), String> {
     context.record_action(Event::new(Function::Join), |cluster, end| {
         let token = cluster.join_token(cluster.running_except(&[])?)?;
         let temporary = cluster.join(&token)?;
@@ -145,7 +145,7 @@ fn add_temporary(context: &mut FaultContext) -> Result<(), String> {
     context.cluster.await_voters()
 }
 
-fn remove_temporary(context: &mut FaultContext) -> Result<(), String> {
+pub(super) fn remove_temporary(context: &mut FaultContext) -> Result<(), String> {
     let temporary = context.cluster.members().len() - 1;
     remove(context, temporary)?;
     context.cluster.forget_last()

@@ -18,6 +18,7 @@ mod outage;
 mod partition;
 mod rollback;
 mod schedule;
+mod stolen_disk;
 mod stolen_key;
 mod torn_write;
 mod trust;
@@ -37,6 +38,7 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
         rollback::FAULTS,
         trust::FAULTS,
         stolen_key::FAULTS,
+        stolen_disk::FAULTS,
         upgrade::FAULTS,
     ];
     machines.into_iter().chain(parts).chain(operators).flatten()

@@ -36,6 +36,11 @@ const DELAY_PER_FILE: Duration = Duration::from_millis(8);
 /// gradually slow down to 2 MiB per second, which takes more than five minutes.
 const DELAYED_FILES: i32 = 64;
 
+/// Every flush and compaction appends to the manifest, the list of the database's files. RocksDB
+/// rewrites it once it exceeds this size and mostly describes files that no longer exist. By default,
+/// it would wait until the manifest has 1 GiB.
+const MANIFEST_REWRITE_BYTES: usize = 1 << 20;
+
 /// RocksDB's default limit on a compaction, as a multiple of the size of a file.
 const FILES_PER_COMPACTION: u64 = 25;
 
@@ -194,6 +199,7 @@ impl DatabaseSetup {
 
         // Preallocated space would count against a small disk long before it holds any data.
         options.set_manifest_preallocation_size(64 << 10);
+        options.set_max_manifest_file_size(MANIFEST_REWRITE_BYTES);
         options.set_bytes_per_sync(1 << 20);
         options
     }

@@ -592,3 +592,22 @@ fn a_compaction_needs_room_for_the_files_of_its_table() {
     assert_eq!(estimates[Table::Live as usize].bytes, 2 << 20);
     assert_eq!(estimates[Table::Past as usize].bytes, 0);
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_manifest_does_not_grow_with_the_number_of_flushes() {
+    let (_dir, state) = new_state();
+    // The manifest records the first and the last key of every file.
+    let key = "k".repeat(crate::limits::MAX_KEY_BYTES);
+    let recorded_bytes = 8 << 20;
+    for round in 0..recorded_bytes / (2 * key.len()) {
+        write(&state, vec![put(Table::Live, &key, &round.to_string())]);
+        state.flush().unwrap();
+    }
+
+    let (db_dir, _) = state.data_files().unwrap();
+    let files = std::fs::read_dir(db_dir).unwrap().map(Result::unwrap);
+    let manifests = files.filter(|file| file.file_name().to_string_lossy().starts_with("MANIFEST"));
+    let bytes: u64 = manifests.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+    assert!((1..recorded_bytes as u64 / 2).contains(&bytes), "{bytes}");
+}

@@ -15,6 +15,7 @@ use raft_kv_types::SealingKeys;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{HardState, NodeId, SnapshotMeta};
+use rustix::io::Errno;
 
 use super::etcd_guard::{ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, write_etcd_guard_file};
 use super::files::{failed, make_dir, unless_missing};
@@ -35,6 +36,8 @@ use crate::runtime::AUDITED_FILE;
 pub(crate) const UNLOCK_SOCKET: &str = "unlock";
 /// Locked by the running process.
 pub(crate) const LOCK_FILE: &str = "lock";
+/// A second name for [`LOCK_FILE`], which exists briefly to test that hard links work.
+const LINK_TEST_FILE: &str = "lock.link";
 /// Tells the next start about damage that was found while the member ran.
 pub(crate) const DAMAGE_FILE: &str = "damage";
 /// The directory for files that a repair has replaced.
@@ -62,8 +65,9 @@ const MEMBER_FILES: [&str; 12] = [
 ];
 
 /// The other files that a member keeps in its directory, at least temporarily.
-const OTHER_FILES: [&str; 9] = [
+const OTHER_FILES: [&str; 10] = [
     LOCK_FILE,
+    LINK_TEST_FILE,
     ETCD_DIR,
     DAMAGED_DIR,
     FIRST_MINUTE_FILE,
@@ -156,6 +160,7 @@ impl DataDir {
             .open(path.join(LOCK_FILE))
             .map_err(denied(path, "its lock can't be opened"))?;
         lock(path, &file)?;
+        check_hard_links(path)?;
 
         finish_installation(path)?;
         Ok(Self { path: path.to_path_buf(), lock: Some(Arc::new(file)) })
@@ -360,6 +365,27 @@ impl DataDir {
 /// Returns an entry of `dir` that a new member would mistake for its own.
 pub fn name_in_the_way(dir: &Path) -> Option<&'static str> {
     MEMBER_FILES.into_iter().chain([DAMAGED_DIR]).find(|name| dir.join(name).exists())
+}
+
+/// Rejects a file system without hard links. Snapshots and backups consist of links to the state's
+/// files, so a member would otherwise run until it needs its first one.
+fn check_hard_links(dir: &Path) -> Result<(), DataDirError> {
+    let link = dir.join(LINK_TEST_FILE);
+    let _ = fs::remove_file(&link);
+    let linked = fs::hard_link(dir.join(LOCK_FILE), &link);
+    let _ = fs::remove_file(&link);
+
+    // Other errors, such as a full disk, say nothing about the kind of file system.
+    let is_unsupported = |error: &io::Error| {
+        matches!(Errno::from_io_error(error), Some(Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS))
+    };
+    match linked {
+        Err(error) if is_unsupported(&error) => {
+            let advice = "use a file system that supports them, such as ext4 or XFS";
+            Err(DataDirError::inaccessible(dir, "hard links can't be created there", advice)(error))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn name_of(path: &Path) -> String {

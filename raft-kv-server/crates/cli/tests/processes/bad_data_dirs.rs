@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use crate::process::{CommandOutput, Member, free_address, one_member, raft_kv, token_file};
 
@@ -20,6 +21,19 @@ fn directory_in_use_is_rejected() {
     let (_dir, one) = one_member();
     start(&[], &one.data_dir).assert_fails(1, &["another process uses it", "stop that process"]);
     one.cli(&["put", "k", "v"]).json();
+}
+
+#[test]
+#[ignore = "needs root and strace"]
+fn file_system_without_hard_links_is_rejected() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut start = Command::new("strace");
+    start.args(["-f", "-qq", "-o/dev/null", "-etrace=/^link", "-einject=/^link:error=EPERM"]);
+    start.args([env!("CARGO_BIN_EXE_raft-kv"), "start", "--etcd-addr", "off"]);
+    start.args(["--listen-addr", &free_address()]);
+
+    let refused = Member::start_command(start, &temp_dir.path().join("data")).unwrap_err();
+    refused.assert_fails(1, &["hard links", "ext4"]);
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use raft_kv::certificates::UnlockKey;
 use raft_kv::config::{KeyPairFiles, PeerCertificates, Peers};
+use raft_kv::history::{HistoryBytes, Retention};
+use raft_kv::limits::MIN_HISTORY_BYTES;
 use raft_kv::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss};
 use raft_kv::serving::{ClientPolicy, ExternalRights, TlsVersion, bind_error};
 use raft_kv_server::api::ApiOptions;
@@ -17,6 +19,9 @@ use crate::failure::Failure;
 use crate::secret::JOIN_TOKEN;
 use crate::self_restart;
 use crate::settings::check;
+
+/// The default of etcd's `--quota-backend-bytes`.
+const ETCD_DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Listens on the URLs of one of etcd's options.
 pub fn bind(option: &str, urls: &[ListenUrl]) -> Result<Vec<Socket>, Failure> {
@@ -140,4 +145,23 @@ pub async fn force_new_cluster(
         );
     }
     Ok(())
+}
+
+/// Returns the limits on the history that the options ask for.
+///
+/// etcd's quota also counts old versions, so etcd never holds more history than that. Our quota
+/// counts only live data, and the history would otherwise grow until the disk is full.
+pub fn retention(settings: &Settings) -> Option<Retention> {
+    let retention = settings.auto_compaction_retention?;
+    if !settings.compat.is_on() {
+        return Some(retention);
+    }
+
+    let bytes = match u64::try_from(settings.compat.quota.unwrap_or(0)) {
+        Ok(0) => HistoryBytes::AtMost(ETCD_DEFAULT_QUOTA_BYTES),
+        Ok(quota) => HistoryBytes::AtMost(quota.max(MIN_HISTORY_BYTES)),
+        // A negative number disables the quota.
+        Err(_) => HistoryBytes::Unlimited,
+    };
+    Some(retention.bytes(bytes))
 }

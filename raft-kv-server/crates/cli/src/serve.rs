@@ -285,7 +285,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .max_lag(settings.max_lag)
         .auth_token_ttl(settings.auth_token_ttl)
         .kubernetes_prefix(settings.kubernetes_prefix.0.clone())
-        .retention(settings.auto_compaction_retention)
+        .retention(compat::retention(settings))
         .quota(settings.compat.quota.map(|bytes| u64::try_from(bytes).unwrap_or(0)))
 }
 

@@ -60,7 +60,9 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["auto-tls"], Setting("the certificate is from the cluster's own CA")),
     (
         &["quota-backend-bytes"],
-        Setting("sets the cluster's quota on live keys and values at each start"),
+        Setting(
+            "sets the cluster's quota on live keys and values at each start, and limits the history to the same size",
+        ),
     ),
     (&["max-request-bytes"], AtMost(MAX_REQUEST_BYTES)),
     (&["max-txn-ops"], AtMost(MAX_STORE_TXN_OPS)),

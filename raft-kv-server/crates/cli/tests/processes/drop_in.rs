@@ -399,3 +399,19 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
     });
     wait_for_success("it serves", || etcdctl(temp_dir, "--endpoints=unix://two:1 put k v"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_history_is_limited_to_the_quota() {
+    let (temp_dir, client) = (tempfile::tempdir().unwrap(), free_address());
+    let options = format!(
+        "--data-dir=data --listen-client-urls=http://{client} \
+         --advertise-client-urls=http://{client} --quota-backend-bytes=16777216"
+    );
+    let _running = start_alone(temp_dir.path(), &options);
+
+    wait_until("the limit is set", || {
+        let history = cli_on(&temp_dir.path().join("data"), &["quota", "history"]).json();
+        history["max_bytes"] == 16 << 20
+    });
+}

@@ -138,6 +138,9 @@ pub(crate) struct ReadmissionTask {
     /// Whether that token may belong to another cluster than the member's leader does. An operator
     /// gives a new token to an excluded member, which may be following the attacker.
     is_token_foreign: bool,
+    /// Whether the token was replaced while the member was running. Otherwise, a foreign token is
+    /// usually just a leftover from the time when the member joined.
+    was_token_replaced: bool,
     requests: RetrySchedule,
     /// Why the cluster rejected the last request.
     rejection: Option<Rejection>,
@@ -157,6 +160,7 @@ impl ReadmissionTask {
             settings,
             token: None,
             is_token_foreign: false,
+            was_token_replaced: false,
             requests: RetrySchedule::new(),
             rejection: None,
         }
@@ -168,13 +172,13 @@ impl ReadmissionTask {
         let led = leadership.wait_for(|now| now.leader.is_some());
         let has_leader = timeout(LEADERLESS_TIMEOUT, led).await.is_ok();
 
-        let Some(token) = self.settings.token() else {
+        let Some(mut token) = self.settings.token() else {
             return Ok(NextRound::after(CHECK_INTERVAL));
         };
 
         // An operator who has just provided a new token should not have to wait for the backoff.
         if self.token.as_ref() != Some(&token.text) {
-            self.token = Some(token.text.clone());
+            self.was_token_replaced = self.token.replace(token.text.clone()).is_some();
             self.is_token_foreign = self.ca.member.has_state() && !self.is_in_state(&token);
             self.requests = RetrySchedule::new();
         }
@@ -185,6 +189,14 @@ impl ReadmissionTask {
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
         if !self.requests.is_pausing() {
+            // Members may have joined or moved since this member started.
+            let others = self.ca.member.others.upgrade();
+            token
+                .endpoints
+                .extend(others.iter().flat_map(|others| others.peer_addresses().into_values()));
+            token.endpoints.sort();
+            token.endpoints.dedup();
+
             let outcome = self.ask_cluster(&token).await;
             self.requests.failed();
             self.note_outcome(outcome, has_leader);
@@ -204,19 +216,22 @@ impl ReadmissionTask {
     }
 
     fn note_outcome(&mut self, outcome: Result<(), Error>, has_leader: bool) {
+        // An outdated token does no harm to a member that does not need it.
+        let may_be_leftover = has_leader && !self.was_token_replaced;
+
         self.rejection = None;
         match outcome {
             Ok(()) => self.is_token_foreign = false,
-            // An outdated token does no harm to a member that does not need it.
             Err(Error::Rejected(rejection))
-                if has_leader && !matches!(rejection, Rejection::CertificateRejected { .. }) =>
+                if may_be_leftover
+                    && !matches!(rejection, Rejection::CertificateRejected { .. }) =>
             {
                 self.is_token_foreign = false;
             }
             Err(Error::Rejected(rejection)) => {
                 tracing::warn!(
                     error = %rejection,
-                    "this member is cut off from its cluster, and could not return with its \
+                    "this member may be cut off from its cluster, and could not return with its \
                      token; retrying"
                 );
                 self.rejection = Some(rejection);
@@ -242,7 +257,8 @@ impl ReadmissionTask {
         }
 
         let old = member.trust.credentials();
-        let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
+        // If the response is lost, the old key remains valid for another request.
+        let key = NodeKey::generate();
         let known =
             if member.has_state() { member.read(read::trusted)? } else { Default::default() };
 

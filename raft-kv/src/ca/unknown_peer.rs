@@ -139,14 +139,19 @@ impl UnknownPeers {
     /// Whether the certificate of `manager` comes from a root that is being replaced as stolen. An
     /// attacker who led this member now could reach the cluster with the member's new certificate.
     ///
-    /// A member that does not know the new root yet makes no distinction. It has no new certificate
-    /// to abuse, and the cluster may need it for a quorum after a crash.
+    /// A member that does not know the new root yet can check only the ID, because no member joins
+    /// at this stage. It must accept unknown keys, or a crash could leave the cluster without a quorum.
     fn may_be_forged(&self, manager: &VerifiedPeer) -> bool {
         let known = self.member.read(raft_kv_store::read::trusted).unwrap_or_default();
+        if !known.trusts_stolen_root() {
+            return false;
+        }
+
         let unstolen = UnstolenRoots::new(&known, &self.member.trust.credentials());
-        known.trusts_stolen_root()
-            && !unstolen.is_empty()
-            && !unstolen.certify_member(&manager.chain())
+        if unstolen.is_empty() {
+            return !matches!(self.member.find_member(manager.identity().node), Ok(Some(_)));
+        }
+        !unstolen.certify_member(&manager.chain())
     }
 
     /// Asks all other members whether the manager `id` is a member, and which key it uses.

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_consensus::check::Problem;
 use raft_kv_pki::{
-    Credentials, DataKeyCipher, Keyring, NodeKey, PemFiles, UnlockKey, read_credentials,
-    write_credentials, write_private,
+    Credentials, DataKeyCipher, Keyring, PemFiles, UnlockKey, read_credentials, write_credentials,
+    write_private,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -265,22 +265,6 @@ impl Keystore {
             return Ok(());
         }
         unless_missing(fs::remove_file(&pem)).map_err(failed(&pem, "removing it"))
-    }
-
-    /// Returns the key for the next certificate request, which is on disk when this returns. The
-    /// key of an earlier request is reused, because the cluster may have processed that request.
-    /// `current` is the key of the current certificate.
-    pub(crate) fn next_key(&self, current: &[u8]) -> Result<NodeKey, StorageFailure> {
-        let newest =
-            self.open.lock().content.node_keys.first().filter(|key| **key != current).cloned();
-        if let Some(key) = newest.and_then(|key| NodeKey::from_der(&key).ok()) {
-            return Ok(key);
-        }
-
-        let key = NodeKey::generate();
-        let keys = vec![Bytes::copy_from_slice(key.der()), Bytes::copy_from_slice(current)];
-        self.change(|open| open.content.node_keys = keys)?;
-        Ok(key)
     }
 
     /// Writes this member's certificate, its key and the trusted roots.

@@ -74,6 +74,14 @@ enum Admission {
 }
 
 impl Admission {
+    fn token(&self) -> Option<&AcceptedToken> {
+        match self {
+            Self::Token(token) => Some(token),
+            Self::Rejoin(old) => old.token.as_ref(),
+            Self::Peer(_) => None,
+        }
+    }
+
     /// Whether a purge (`ca rotate --stolen`) has happened since this admission was checked. Every
     /// purge increases `stolen`.
     fn is_older_than_purge(&self, stolen: DataKeyId) -> bool {
@@ -172,7 +180,7 @@ pub(crate) async fn rejoin(
 
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
-    let old = OldMember { id: identity.node, stolen: sealing.stolen };
+    let old = OldMember { id: identity.node, stolen: sealing.stolen, token: None };
     replace_member(service, old, &request, requested).await
 }
 
@@ -193,7 +201,9 @@ pub(crate) async fn rejoin_with_token(
     // A purge before this read has deleted the token, and a later purge raises the number.
     let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
     service.ca.still_valid(&token)?;
-    replace_member(service, OldMember { id: record.id, stolen }, &proof.request, requested).await
+
+    let old = OldMember { id: record.id, stolen, token: Some(token) };
+    replace_member(service, old, &proof.request, requested).await
 }
 
 /// Removes the member `old`, and adds a learner with the key in the signing `request` in its place.
@@ -208,8 +218,8 @@ async fn replace_member(
 
     let mut tries = 0;
     loop {
-        let answered =
-            admit_member(service, request, requested.clone(), kind, Admission::Rejoin(old)).await;
+        let admission = Admission::Rejoin(old.clone());
+        let answered = admit_member(service, request, requested.clone(), kind, admission).await;
 
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
@@ -230,11 +240,13 @@ async fn replace_member(
 }
 
 /// A member that asks for a new ID.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct OldMember {
     id: NodeId,
     /// [`SealingState::stolen`](raft_kv_types::SealingState::stolen) when it asked.
     stolen: DataKeyId,
+    /// The token that it has presented instead of a certificate.
+    token: Option<AcceptedToken>,
 }
 
 fn purged() -> Error {
@@ -368,7 +380,7 @@ async fn admit_member(
         error => error,
     };
 
-    if let Admission::Rejoin(old) = admission
+    if let Admission::Rejoin(old) = &admission
         && members.iter().any(|known| known.record.id == old.id)
     {
         member.change_membership(ConfChange::Remove(old.id), timeout).await?;
@@ -387,7 +399,7 @@ async fn admit_member(
 
     // Record the certificate before adding the member, because other members may connect to the new
     // member immediately, and must trust it.
-    let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
+    let token = admission.token();
     let token_id = token.map_or(String::new(), |token| token.id.clone());
     let wanted =
         CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(id, Role::Manager, name) };

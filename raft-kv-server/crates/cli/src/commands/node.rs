@@ -80,6 +80,7 @@ async fn readmit(
              it gets a new ID, and receives its data from the other members"
                 .into()
         }
+        Role::Manager => "is not excluded, so it keeps its ID and its data".into(),
         role => format!("can rejoin within one day, with a join token for the role {role}"),
     };
 

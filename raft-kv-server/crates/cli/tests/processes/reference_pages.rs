@@ -158,8 +158,10 @@ fn threat_model() {
          | archiver | add forged changes and backups to its archive | the archive cannot be \
          trusted from the time of the compromise, so start a new one |\n\n\
          A member that responds when the command begins is kept with its data. If the attacker's \
-         copy had already led that member, or leads it before it has applied the purge, the \
-         attacker's changes can reach the other members. Name such a member with `--remove`.\n\n\
+         copy has already led that member, the attacker's changes can reach the other members, so \
+         name such a member with `--remove`. The same risk exists if a kept member loses contact \
+         with the cluster in the few seconds before it learns the new root, and returns before the \
+         rotation has settled.\n\n\
          ## With only the root key\n\n\
          A stolen root key lets an attacker create certificates, but members normally accept \
          only the keys that the cluster has recorded. Two risks remain.\n\n\

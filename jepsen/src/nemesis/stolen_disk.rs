@@ -1,6 +1,7 @@
-//! An attacker runs the unmodified binary on a copy of a member's disk, and keeps it running. Another
-//! member is down during `ca rotate --stolen`, follows the attacker when it starts again, and is then
-//! readmitted. No member may end up trusting the stolen root, or serving the attacker's write.
+//! An attacker runs the unmodified binary on a copy of a member's disk, and keeps it running.
+//! Another member is down during `ca rotate --stolen`, follows the attacker when it starts again,
+//! and is then readmitted. No member may end up trusting the stolen root, or serving the attacker's
+//! write.
 
 use std::path::PathBuf;
 
@@ -121,8 +122,8 @@ fn purge(context: &mut FaultContext, kept: usize, stolen: usize) -> Result<(), S
     })
 }
 
-/// Brings the member `excluded` back as the guide says. The attacker pauses until the member has
-/// started, so that the member is not kept away by having a leader.
+/// Brings the member `excluded` back as the guide says. The attacker is paused while the member
+/// starts, so that the member first contacts the real cluster, with the attacker's log.
 fn readmit(
     cluster: &mut Cluster,
     kept: usize,

@@ -135,8 +135,8 @@ pub(crate) struct ReadmissionTask {
     settings: ReadmissionSettings,
     /// The token that the member had in the last round.
     token: Option<SecretString>,
-    /// Whether that token may belong to another cluster than the member's leader does. An operator
-    /// gives a new token to an excluded member, which may be following the attacker.
+    /// Whether that token is unknown to this member's state. The member then asks even if it has a
+    /// leader, because it may be excluded, and its leader may be the attacker.
     is_token_foreign: bool,
     /// Whether the token was replaced while the member was running. Otherwise, a foreign token is
     /// usually just a leftover from the time when the member joined.
@@ -198,6 +198,7 @@ impl ReadmissionTask {
             token.endpoints.dedup();
 
             let outcome = self.ask_cluster(&token).await;
+            // Back off whatever the outcome, because the member may remain without a leader.
             self.requests.failed();
             self.note_outcome(outcome, has_leader);
         }

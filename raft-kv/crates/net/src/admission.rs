@@ -254,7 +254,8 @@ impl LiveTrust {
     /// called, even if the local state does not include the manager or has recorded another key.
     ///
     /// Returns whether anything has changed. Nothing changes if the manager was removed or
-    /// excluded, if it already has more access, or if more managers are admitted in this way than a cluster can have.
+    /// excluded, if it already has more access, or if more managers are admitted in this way than a
+    /// cluster can have.
     pub fn admit_provisionally(&self, node: NodeId, key: KeyDigest, access: Access) -> bool {
         if self.screen(&self.identity_of_member(node)).is_err() {
             return false;

@@ -92,8 +92,8 @@ pub async fn send_with_token<C: Call>(
 }
 
 /// Requests a new certificate for a client whose certificate is no longer trusted, with a token of
-/// its role. The client keeps its ID. For certificates in files use [`readmit_in`], which can recover
-/// from a lost response.
+/// its role. The client keeps its ID. For certificates in files, use [`readmit_in`], which can
+/// recover from a lost response.
 ///
 /// # Errors
 /// - [`Rejection::InvalidJoinToken`] if the token is malformed, expired or unknown.

@@ -9,7 +9,6 @@
 //! operator replaces it. The server's certificate must also lead to a root that this member trusts
 //! and does not know to be stolen. For an excluded member, the cross certificates provide that path.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -34,7 +33,6 @@ use crate::member::config::Readmission;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::network::addresses::client_url;
 use crate::member::network::membership::LEADERLESS_TIMEOUT;
-use crate::recovery::damage;
 
 /// The pause between two rounds, each of which reads the token's file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -131,7 +129,8 @@ impl ReadmissionToken {
 pub(crate) struct ReadmissionTask {
     ca: Arc<Ca>,
     endpoint: Endpoint,
-    data_dir: PathBuf,
+    /// Tells the next start not to use this member's data.
+    record_exclusion: Box<dyn Fn() + Send + Sync>,
     settings: ReadmissionSettings,
     /// The token that the member had in the last round.
     token: Option<SecretString>,
@@ -150,13 +149,13 @@ impl ReadmissionTask {
     pub(crate) fn new(
         ca: Arc<Ca>,
         endpoint: Endpoint,
-        data_dir: PathBuf,
+        record_exclusion: impl Fn() + Send + Sync + 'static,
         settings: ReadmissionSettings,
     ) -> Self {
         Self {
             ca,
             endpoint,
-            data_dir,
+            record_exclusion: Box::new(record_exclusion),
             settings,
             token: None,
             is_token_foreign: false,
@@ -190,10 +189,9 @@ impl ReadmissionTask {
         }
         if !self.requests.is_pausing() {
             // Members may have joined or moved since this member started.
-            let others = self.ca.member.others.upgrade();
-            token
-                .endpoints
-                .extend(others.iter().flat_map(|others| others.peer_addresses().into_values()));
+            if let Some(others) = self.ca.member.others.upgrade() {
+                token.endpoints.extend(others.peer_addresses().into_values());
+            }
             token.endpoints.sort();
             token.endpoints.dedup();
 
@@ -266,7 +264,7 @@ impl ReadmissionTask {
         match token.send(&known, &old, &key, call::Readmit).await? {
             CaResponse::Done => {}
             CaResponse::MustRejoin => {
-                damage::record_exclusion(&self.data_dir);
+                (self.record_exclusion)();
                 let why = "this member was excluded by a CA rotation and has been readmitted; \
                            restart it, and it rejoins without its old data";
                 member.runtime.fail(Error::Stopped(why.into()));

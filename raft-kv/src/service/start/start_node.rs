@@ -507,8 +507,10 @@ impl Node {
         let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone());
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         if let Some(settings) = readmission {
+            let data_dir = path.clone();
+            let exclude = move || damage::record_exclusion(&data_dir);
             let task =
-                ReadmissionTask::new(service.ca.clone(), endpoint.clone(), path.clone(), settings);
+                ReadmissionTask::new(service.ca.clone(), endpoint.clone(), exclude, settings);
             tasks.repeat("readmission", task, |task| task.round().boxed());
         }
 

@@ -58,7 +58,7 @@ pub(super) const FAULTS: &[Fault] = &[
 
 /// The exit codes for an unknown outcome, and for an object that does not exist.
 const UNKNOWN: Option<i32> = Some(4);
-const NOT_FOUND: Option<i32> = Some(6);
+pub(super) const NOT_FOUND: Option<i32> = Some(6);
 
 fn move_leader(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let cluster = &context.cluster;

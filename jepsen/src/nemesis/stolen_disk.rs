@@ -29,9 +29,8 @@ const PLANTED: &str = "planted";
 /// The number of times that the attacker hands the leadership over and takes it back. This raises
 /// the excluded member's term, so that its log would win an election in the real cluster.
 const HANDOVERS: usize = 4;
-/// The exit codes of a rotation that has excluded nodes, and of a key that does not exist.
+/// The exit code of a rotation that has excluded nodes.
 const INCOMPLETE: Option<i32> = Some(7);
-const NOT_FOUND: Option<i32> = Some(6);
 
 /// The copy of a member's disk.
 struct Loot {
@@ -154,7 +153,7 @@ fn check_member(cluster: &Cluster, index: usize, stolen_roots: &[Vec<u8>]) -> Re
 
     match cluster.run_json(index, &["get", PLANTED, "--serializable"]) {
         Ok(Value::Object(found)) if found["count"] == 0 => Ok(()),
-        Err(CommandOutput { code: NOT_FOUND, .. }) => Ok(()),
+        Err(CommandOutput { code: members::NOT_FOUND, .. }) => Ok(()),
         Ok(_) => Err(format!("{name} serves the attacker's write")),
         Err(failure) => Err(failure.into()),
     }

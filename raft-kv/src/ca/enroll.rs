@@ -1,6 +1,5 @@
 //! Handles requests that are authenticated by a token instead of a trusted certificate. Clients and
-//! workers use them to obtain their first certificate, and excluded nodes use them to
-//! return.
+//! workers use them to obtain their first certificate, and excluded nodes use them to return.
 //!
 //! A request supplies only a key and, for a new client, a name. Responses never identify a member.
 
@@ -29,14 +28,6 @@ pub(crate) enum Port {
     Member,
     /// The gRPC port.
     Client,
-}
-
-/// Why a node that has a valid token may return.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Exclusion {
-    NotExcluded,
-    /// The node is excluded, but an operator has readmitted it.
-    Readmitted,
 }
 
 /// Why a worker's token is rejected on the QUIC port.
@@ -124,8 +115,8 @@ impl Ca {
     /// trusted. Whether an operator must readmit the node first is decided when the change is
     /// applied.
     ///
-    /// A member asks whenever it has no leader, so it may not need a certificate. An
-    /// excluded member never gets one.
+    /// A member asks whenever it has no leader, so it may not need a certificate. An excluded
+    /// member never gets one.
     pub(crate) async fn readmit(
         &self,
         port: Port,
@@ -138,7 +129,9 @@ impl Ca {
 
         let (token, record) = self.identify_returning(port, from, &request).await?;
         if record.role.is_member() {
-            if self.check_readmission(&record)? == Exclusion::Readmitted {
+            let trusted = self.member.read(raft_kv_store::read::trusted)?;
+            raft_kv_store::read::check_readmission(&trusted, &record, now_seconds())?;
+            if trusted.excludes(&record) {
                 return Ok(CaResponse::MustRejoin);
             }
             let (valid_from, valid_until) = pki::certificate_validity(&request.old)?;
@@ -192,15 +185,6 @@ impl Ca {
 
         pki::request_public_key(&request.request)?;
         Ok((token, record))
-    }
-
-    /// Rejects a node that is excluded, unless an operator has readmitted it.
-    pub(crate) fn check_readmission(&self, record: &CertifiedNode) -> Result<Exclusion, Error> {
-        let trusted = self.member.read(raft_kv_store::read::trusted)?;
-        raft_kv_store::read::check_readmission(&trusted, record, now_seconds())?;
-
-        let is_excluded = record.is_excluded(|root| trusted.accepts(root));
-        Ok(if is_excluded { Exclusion::Readmitted } else { Exclusion::NotExcluded })
     }
 
     /// Lets a worker return without a token, because it is impractical to bring a token to every

@@ -235,8 +235,11 @@ impl ReadmissionTask {
                 );
                 self.rejection = Some(rejection);
             }
-            // Most often the whole cluster has no quorum, which is reported elsewhere.
-            Err(error) => tracing::debug!(%error, "no member has responded to the token"),
+            // This is not a warning, because most often the whole cluster has no quorum, which is
+            // reported elsewhere.
+            Err(error) => {
+                tracing::info!(%error, "failed to ask the cluster whether it accepts this member; retrying");
+            }
         }
     }
 

@@ -303,6 +303,11 @@ impl TrustState {
         self.roots.iter().chain(&self.replaced).any(|root| root.digest == issuer)
     }
 
+    /// Whether `node` is excluded, so that a join token alone does not readmit it.
+    pub fn excludes(&self, node: &CertifiedNode) -> bool {
+        node.is_excluded(|root| self.accepts(root))
+    }
+
     /// The root that issues certificates now.
     ///
     /// # Panics
@@ -1174,11 +1179,10 @@ impl CertifiedNode {
         }
     }
 
-    /// Whether the node is excluded, so that a join token alone does not readmit it. Unless it has
-    /// missed a purge, this depends on whether `is_accepted` holds both for the root of its newest
-    /// certificate and for the root of the certificate in use.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn is_excluded(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
+    /// Whether the node is excluded. Unless it has missed a purge, this depends on whether
+    /// `is_accepted` holds both for the root of its newest certificate and for the root of the
+    /// certificate in use.
+    fn is_excluded(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
         self.has_missed_purge || !is_accepted(self.issuer) || !is_accepted(self.root_in_use())
     }
 

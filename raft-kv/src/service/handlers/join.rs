@@ -196,7 +196,8 @@ pub(crate) async fn rejoin_with_token(
     if !record.role.is_member() {
         return Err(Rejection::NotAllowed { role: record.role.to_string() }.into());
     }
-    service.ca.check_readmission(&record)?;
+    let trusted = service.member.read(raft_kv_store::read::trusted)?;
+    raft_kv_store::read::check_readmission(&trusted, &record, now_seconds())?;
 
     // A purge before this read has deleted the token, and a later purge raises the number.
     let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;

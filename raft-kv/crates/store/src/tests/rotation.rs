@@ -153,7 +153,7 @@ impl RotationTest {
         // The member may never have received its last certificate.
         let record = self.bench.view(|view| read::node(view, id)).unwrap();
         let trusted = self.trusted();
-        if record.as_ref().is_some_and(|record| record.is_excluded(|root| trusted.accepts(root))) {
+        if record.as_ref().is_some_and(|record| trusted.excludes(record)) {
             return self.replace(at);
         }
         let given = record.is_some_and(|record| record.issuer == wanted);

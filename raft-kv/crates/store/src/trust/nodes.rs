@@ -127,8 +127,7 @@ pub(super) fn issue(
 
     // An excluded member may have followed the attacker. With a new certificate, it could win an
     // election and replace the cluster's state with the attacker's.
-    let is_excluded = |known: &CertifiedNode| known.is_excluded(|root| trusted.accepts(root));
-    if new.role.is_member() && known.as_ref().is_some_and(is_excluded) {
+    if new.role.is_member() && known.as_ref().is_some_and(|known| trusted.excludes(known)) {
         let why =
             "this member was excluded by a CA rotation, and must rejoin under a new ID".into();
         return Err(Rejection::CertificateRejected { why }.into());
@@ -267,9 +266,7 @@ pub fn check_readmission(
     known: &CertifiedNode,
     now: i64,
 ) -> Result<(), Rejection> {
-    if !known.is_excluded(|root| trusted.accepts(root))
-        || known.readmit.is_some_and(|until| to_seconds(until) > now)
-    {
+    if !trusted.excludes(known) || known.readmit.is_some_and(|until| to_seconds(until) > now) {
         return Ok(());
     }
     let why = format!(
@@ -330,7 +327,7 @@ pub(super) fn confirmed(
 pub(super) fn reject_later_keys_of_excluded(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let trusted = trusted(batch.view())?;
     for record in nodes(batch.view())? {
-        if record.is_restored && record.is_excluded(|root| trusted.accepts(root)) {
+        if record.is_restored && trusted.excludes(&record) {
             put(batch, &CertifiedNode { is_restored: false, ..record })?;
         }
     }

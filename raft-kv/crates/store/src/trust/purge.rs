@@ -70,8 +70,9 @@ pub(crate) fn purge(
         certified::revoke_member(batch, removed.id, &removed.name)?;
     }
 
+    let remaining = nodes(batch.view())?;
     let mut leaving = revoked_members(batch.view())?;
-    let absent = nodes(batch.view())?.into_iter().filter(|node| node.has_missed_purge);
+    let absent = remaining.iter().filter(|node| node.has_missed_purge);
     leaving.extend(absent.map(|node| node.id));
     if !batch.state.applied.conf.is_quorum(|id| !leaving.contains(&id)) {
         let why = "the remaining voters are not a majority; run `raft-kv recover --stolen` on a \
@@ -81,9 +82,7 @@ pub(crate) fn purge(
 
     // The attacker may have readmitted a node, and can forge a certificate that looks newer than a
     // backup.
-    for record in
-        nodes(batch.view())?.into_iter().filter(|node| node.readmit.is_some() || node.is_restored)
-    {
+    for record in remaining.into_iter().filter(|node| node.readmit.is_some() || node.is_restored) {
         certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
     }
     certified::revoke_all_earlier(batch)?;

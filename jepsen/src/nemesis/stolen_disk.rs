@@ -3,6 +3,8 @@
 //! and is then readmitted. No member may end up trusting the stolen root, or serving the attacker's
 //! write.
 
+use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use raft_kv::certificates::credentials_of;
@@ -26,6 +28,9 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
 
 /// The key that the attacker writes.
 const PLANTED: &str = "planted";
+/// The address that the attacker assigns to the excluded member. It is from RFC 5737's range for
+/// examples.
+const PLANTED_ADDR: &str = "192.0.2.66:2380";
 /// The number of times that the attacker hands the leadership over and takes it back. This raises
 /// the excluded member's term, so that its log would win an election in the real cluster.
 const HANDOVERS: usize = 4;
@@ -61,6 +66,9 @@ fn attack(context: &mut FaultContext, absent: usize) -> Result<(), String> {
         check_member(context.cluster, index, &stolen_roots)?;
     }
     returned?;
+    if context.cluster.run_json(kept, &["member", "ls"])?.to_string().contains(PLANTED_ADDR) {
+        return Err("the cluster has recorded the attacker's address for a member".into());
+    }
 
     members::join(context, stolen)?;
     members::remove_temporary(context)
@@ -77,7 +85,10 @@ impl Loot {
     /// Starts the attacker's member at an address of its own, and lets it lead the member `victim`.
     fn lead(&self, cluster: &Cluster, victim: usize) -> Result<Process, String> {
         let (own, victim) = (&cluster.members()[self.member], &cluster.members()[victim]);
-        let addr = test_kit::free_addr()?.to_string();
+        // The member may have a network namespace of its own.
+        let mut addr: SocketAddr = own.addr.parse().map_err(|error| format!("{error}"))?;
+        addr.set_port(test_kit::free_addr()?.port());
+        let addr = addr.to_string();
         let start = ["start", "--listen-addr", &addr, "--etcd-addr", "off", "--join", &victim.addr];
         let mut attacker = cluster.spawn_command(
             self.member,
@@ -92,6 +103,13 @@ impl Loot {
             // A handover can fail if the other member is not ready.
             let _ = self.run(cluster, &["move-leader", leader]);
         }
+
+        self.run(cluster, &["member", "update", &victim.id, "--addr", PLANTED_ADDR])?;
+        let has_stored_addr = || {
+            let file = fs::read_to_string(victim.data_dir.join("node"));
+            Ok(file.is_ok_and(|text| text.contains(PLANTED_ADDR)).then_some(()))
+        };
+        test_kit::wait_for("the member has stored the attacker's address", LIMIT, has_stored_addr)?;
         Ok(attacker)
     }
 

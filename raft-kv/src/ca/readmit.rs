@@ -36,6 +36,10 @@ use crate::member::network::membership::LEADERLESS_TIMEOUT;
 
 /// The pause between two rounds, each of which reads the token's file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The first and the longest pause before a member that has a leader presents a rejected token again.
+/// They are long because the other members log each attempt as a failed join.
+const FIRST_LEFTOVER_PAUSE: Duration = Duration::from_secs(20);
+const MAX_LEFTOVER_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 /// Where a member finds its token, and the members to present it to.
 pub(crate) struct ReadmissionSettings {
@@ -141,6 +145,8 @@ pub(crate) struct ReadmissionTask {
     /// usually just a leftover from the time when the member joined.
     was_token_replaced: bool,
     requests: RetrySchedule,
+    /// Delays the requests further while the token appears to be a leftover.
+    leftover_requests: RetrySchedule,
     /// Why the cluster rejected the last request.
     rejection: Option<Rejection>,
 }
@@ -161,6 +167,7 @@ impl ReadmissionTask {
             is_token_foreign: false,
             was_token_replaced: false,
             requests: RetrySchedule::new(),
+            leftover_requests: RetrySchedule::with_pauses(FIRST_LEFTOVER_PAUSE, MAX_LEFTOVER_PAUSE),
             rejection: None,
         }
     }
@@ -187,7 +194,9 @@ impl ReadmissionTask {
             self.rejection = None;
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
-        if !self.requests.is_pausing() {
+        let is_pausing = self.requests.is_pausing()
+            || (self.may_be_leftover(has_leader) && self.leftover_requests.is_pausing());
+        if !is_pausing {
             // Members may have joined or moved since this member started.
             if let Some(others) = self.ca.member.others.upgrade() {
                 token.endpoints.extend(others.peer_addresses().into_values());
@@ -214,18 +223,22 @@ impl ReadmissionTask {
         member.read(|view| belongs_to_cluster(&token, view, &member.keyring)) == Ok(true)
     }
 
-    fn note_outcome(&mut self, outcome: Result<(), Error>, has_leader: bool) {
-        // An outdated token does no harm to a member that does not need it.
-        let may_be_leftover = has_leader && !self.was_token_replaced;
+    /// Whether the token may just be outdated, which does no harm to a member that does not need it.
+    fn may_be_leftover(&self, has_leader: bool) -> bool {
+        has_leader && !self.was_token_replaced
+    }
 
+    fn note_outcome(&mut self, outcome: Result<(), Error>, has_leader: bool) {
         self.rejection = None;
         match outcome {
             Ok(()) => self.is_token_foreign = false,
             Err(Error::Rejected(rejection))
-                if may_be_leftover
+                if self.may_be_leftover(has_leader)
                     && !matches!(rejection, Rejection::CertificateRejected { .. }) =>
             {
-                self.is_token_foreign = false;
+                // The rejection is not final, because it may come from the attacker while the real
+                // members are unreachable.
+                self.leftover_requests.failed();
             }
             Err(Error::Rejected(rejection)) => {
                 tracing::warn!(

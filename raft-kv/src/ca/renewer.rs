@@ -77,7 +77,11 @@ pub(super) struct RetrySchedule {
 
 impl RetrySchedule {
     pub(super) fn new() -> Self {
-        Self { backoff: Backoff::new(FIRST_PAUSE, MAX_PAUSE), not_before: Instant::now() }
+        Self::with_pauses(FIRST_PAUSE, MAX_PAUSE)
+    }
+
+    pub(super) fn with_pauses(first: Duration, max: Duration) -> Self {
+        Self { backoff: Backoff::new(first, max), not_before: Instant::now() }
     }
 
     pub(super) fn is_pausing(&self) -> bool {

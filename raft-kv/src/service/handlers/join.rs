@@ -369,7 +369,8 @@ async fn admit_member(
         Place::find(service, &members, &requested, kind, &admission)?;
     let RequestedMember { name, addr, client_url } = requested;
     let hosts = hosts_of(&addr, &client_url);
-    let change = ConfChange::add(MemberRecord { id, name: name.clone(), addr, client_url }, kind);
+    let record = MemberRecord { id, name: name.clone(), addr, client_url };
+    let change = ConfChange::add(record.clone(), kind);
 
     // A replacement takes over the removed member's name and address. If they are in use again
     // afterwards, another peer's request has announced this place, and a new attempt will find it.
@@ -384,6 +385,9 @@ async fn admit_member(
     if let Admission::Rejoin(old) = &admission
         && members.iter().any(|known| known.record.id == old.id)
     {
+        // Check for conflicts first, because the node cannot ask again once its old ID is gone.
+        let in_old_place = MemberRecord { id: old.id, ..record };
+        member.read(|view| raft_kv_store::read::admit_update(view, &in_old_place))??;
         member.change_membership(ConfChange::Remove(old.id), timeout).await?;
     } else if let Some(lost) = replaces {
         member.read(|view| raft_kv_store::read::admit_replacement(view, &change, lost.id))??;

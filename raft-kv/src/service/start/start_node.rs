@@ -338,6 +338,13 @@ impl Node {
         keystore.restore_private_key(&keystore.load()?)?;
 
         let addr_before = node_config.advertise_addr.clone();
+        // If an attacker has led this member, it may have assigned the member's address.
+        let is_excluded =
+            damage::recorded_damage(dir.path()).is_some_and(|why| damage::is_exclusion(&why));
+        if is_excluded && node_config.addr_source == AddrSource::Assigned {
+            node_config.addr_source = AddrSource::Detected;
+            node_config.advertise_addr.clear();
+        }
         update_addresses(&mut node_config, &overrides).await?;
 
         // The list may include this member's own address.

@@ -125,12 +125,12 @@ pub const WRONG_PASSWORD_DECAY: Duration = Duration::from_millis(100);
 
 // Quota and disk space
 
-/// Free space that a member reserves on its disk, in bytes. The log, the part of the state that is
-/// still in memory, and deletions need it while disk space is low.
+/// Free space that a quorum of the voters must have before the cluster accepts new data, in bytes.
+/// Deletes and RocksDB's compactions need it.
 pub const DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
-/// Dividing the size of the disk by this number gives the most space that the Raft log may use. The
-/// same limit applies to the history, unless its size has been set.
-pub const DISK_SHARES: u64 = 8;
+/// Minimum size of a member's volume, in bytes. On a smaller volume, the reserve shrinks in
+/// proportion, and the cluster's own data may fill the disk.
+pub const MIN_VOLUME_BYTES: u64 = 4 * DISK_RESERVE_BYTES;
 /// While a member catches up from a snapshot, the leader's log keeps at most one entry for every so
 /// many bytes of the leader's memory.
 pub const MEMORY_PER_LOG_ENTRY: u64 = 512;
@@ -325,6 +325,8 @@ const _: () = {
     assert!(SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES);
     // A response that waits behind responses to stalled clients gets its turn in time.
     assert!(RESPONSE_STALL_TIMEOUT.as_millis() < DEFAULT_REQUEST_TIMEOUT.as_millis());
+    // Deletes leave half of the reserve for a merge.
+    assert!(MAX_MERGE_BYTES <= DISK_RESERVE_BYTES / 2);
     // A received snapshot and the copy for a backup can be open besides the database in use.
     assert!(3 * MAX_DATABASE_FILES as usize + MAX_PROBE_CONNECTIONS <= RESERVED_FILES);
 };

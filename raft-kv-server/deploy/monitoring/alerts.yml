@@ -93,10 +93,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A disk is nearly full, so the cluster rejects writes.
+          summary: The disk of a member is nearly full.
           description: >-
             The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B left. Free some
-            space there; writes then continue.
+            space there. The member pauses if it runs out of space, and the cluster rejects writes
+            unless a quorum has room.
           runbook: docs/src/operate/quota.md#low-disk-space
 
       - alert: RaftKvDiskFillsUp

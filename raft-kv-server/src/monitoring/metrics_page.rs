@@ -180,11 +180,11 @@ fn storage(registry: &mut Registry, info: &Info) {
     gauge(
         registry,
         "raft_kv_disk_low",
-        "Whether the alarm for low disk space is raised for this member",
+        "Whether this member has less free disk space than its reserve",
         is_low,
     );
 
-    let help = "Number of members with an alarm for low disk space";
+    let help = "Number of members that have reported low disk space to this member";
     gauge(registry, "raft_kv_disk_low_members", help, info.disk_low.len());
 }
 

@@ -35,8 +35,6 @@ const SORTED_OPTIONS: StateOptions = StateOptions {
     value_cache_bytes: 0,
     write_buffer_bytes: 12 << 20,
     background_jobs: 2,
-    level_bytes: 256 << 20,
-    compaction_bytes: 2 << 30,
     file_bytes: 4 << 20,
 };
 /// The size of the events that are read at once, in bytes.

@@ -188,10 +188,10 @@ impl LocalMember {
             .unwrap_or_default()
     }
 
-    /// Returns the limit on the data that rollback points preserve, in bytes, if they are close to
-    /// that limit. Only the leader knows this.
-    pub(crate) fn points_near_limit(&self) -> Option<u64> {
-        *self.here.service().ok()?.member.points_near_limit.lock()
+    /// Returns the text of the alert if rollback points preserve nearly as much data as they can.
+    /// Only the leader knows this.
+    pub(crate) fn points_near_limit(&self) -> Option<String> {
+        self.here.service().ok()?.member.points_near_limit.lock().clone()
     }
 
     /// Whether this member is a read replica. A replica is a learner in Raft, but it serves all

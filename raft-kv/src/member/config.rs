@@ -187,9 +187,10 @@ pub struct Tuning {
     /// How long the certificates that this member issues are valid. The default is 90 days, and the
     /// minimum is one second.
     pub leaf_validity: Duration,
-    /// The disk space that is reserved for essential writes, in bytes. If less space is free, the
-    /// member rejects writes that need more space. The effective reserve is at most a tenth of the
-    /// disk, and at least two log segments. The default is [`limits::DISK_RESERVE_BYTES`].
+    /// The disk space that is reserved for deletes and essential writes, in bytes. The cluster
+    /// rejects new data unless a quorum of the voters has this much free. The default is
+    /// [`limits::DISK_RESERVE_BYTES`]. With a smaller reserve, the cluster's own data may fill the
+    /// disk. A larger reserve is limited to a quarter of the volume.
     pub disk_reserve_bytes: u64,
     /// How the member finds out how much disk space is free.
     pub free_space: FreeSpace,

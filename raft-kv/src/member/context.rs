@@ -71,8 +71,8 @@ pub(crate) struct MemberContext {
     pub(crate) keystore: Arc<Keystore>,
     /// The disk with its data directory.
     pub(crate) disk: Arc<DiskMonitor>,
-    /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
-    pub(crate) points_near_limit: Mutex<Option<u64>>,
+    /// On the leader: the text of the alert, while rollback points keep nearly as much as they can.
+    pub(crate) points_near_limit: Mutex<Option<String>>,
     /// On the leader: the members whose keys differed at their last comparison, with the text of
     /// the alert.
     pub(crate) differing_members: Mutex<BTreeMap<NodeId, String>>,

@@ -232,13 +232,7 @@ impl AlertReconciler {
             }
         }
 
-        if let Some(limit) = self.leader.points_near_limit() {
-            let mebibytes = limit >> 20;
-            let text = format!(
-                "rollback points use more than 80 % of their limit of {mebibytes} MiB, and the \
-                 oldest points are removed at the limit; remove some with `raft-kv rollback point \
-                 rm`, or raise the quota"
-            );
+        if let Some(text) = self.leader.points_near_limit() {
             active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
         }
         active
@@ -392,9 +386,12 @@ fn member_alerts(
         .filter_map(|follower| Some(about(follower.member, &lag_text(follower)?)))
         .collect();
 
-    let full = |id: &NodeId| {
-        format!("the disk of member {} is nearly full: writes are rejected", name(*id))
+    let consequence = match info.disk_full {
+        true => "writes are rejected",
+        false => "the member will pause if it runs out of space",
     };
+    let full =
+        |id: &NodeId| format!("the disk of member {} is nearly full: {consequence}", name(*id));
     let full = info.disk_low.iter().map(|id| (id.to_string(), full(id))).collect();
 
     let mut active = quota_alert(info.usage);

@@ -5,7 +5,8 @@
 //! data is kept until the cluster has accepted the new ID, and is never removed if there are no
 //! other members.
 //!
-//! A member that a CA rotation has excluded takes the same path; see `ca/readmit.rs`.
+//! A member takes the same path if a CA rotation has excluded it (see `ca/readmit.rs`), or if its
+//! outdated data leaves it no room to catch up (see `no_room.rs`).
 //!
 //! Raft assumes that a disk never forgets anything, so a server that has lost its state must return
 //! as a new server (thesis, §3.8).
@@ -32,6 +33,8 @@ use crate::member::disk::files::{failed, make_dir, remove_dir, unless_missing};
 const KEPT_DIRS: [&str; 2] = ["log", "state"];
 /// The reason that is recorded for an excluded member.
 const EXCLUDED: &str = "a CA rotation has excluded this member, so its data cannot be trusted";
+/// The reason that is recorded for a member that has no room to catch up.
+const NO_ROOM: &str = "this member has no disk space to catch up unless it discards its old data";
 /// The timeout for a rejoin request. It is long because the request cannot be repeated if its
 /// response is lost.
 pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,6 +73,11 @@ pub(crate) fn is_exclusion(damage: &StorageFailure) -> bool {
     damage.why == EXCLUDED
 }
 
+/// Records that this member's files must make room for the cluster's current data.
+pub(super) fn record_lack_of_room(dir: &Path) {
+    record_damage(dir, &StorageFailure::damaged(dir.display().to_string(), NO_ROOM));
+}
+
 /// Returns the recorded damage, if it has not been repaired yet.
 pub(crate) fn recorded_damage(dir: &Path) -> Option<StorageFailure> {
     let text = match fs::read(dir.join(DAMAGE_FILE)) {
@@ -92,6 +100,11 @@ pub(crate) fn recorded_damage(dir: &Path) -> Option<StorageFailure> {
 
 /// Logs the damage that made the start fail, and its locations as far as they can be found.
 pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
+    let are_files_intact = [EXCLUDED, NO_ROOM].contains(&damage.why.as_str());
+    if are_files_intact {
+        return;
+    }
+
     tracing::error!(
         file = damage.file,
         why = damage.why,
@@ -147,8 +160,12 @@ where
 }
 
 /// Moves the damaged log and state to a separate directory for inspection, replacing any files from
-/// an earlier repair.
+/// an earlier repair. Files that must make room for new data are not kept.
 pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Result<(), StartError> {
+    if damage.why == NO_ROOM {
+        return Ok(());
+    }
+
     let aside = dir.join(DAMAGED_DIR);
     remove_dir(&aside)?;
     make_dir(&aside)?;

@@ -15,7 +15,7 @@ pub(super) struct CollectionCredit(Mutex<i64>);
 impl CollectionCredit {
     /// Grants the credit for a new measurement. Unused credit expires, but a debt is carried over.
     pub(super) fn renew(&self, measurement: Option<DiskMeasurement>) {
-        let granted = measurement.map_or(u64::MAX, |disk| disk.collection_credit());
+        let granted = measurement.map_or(u64::MAX, |disk| disk.room_for_deletes());
         let mut credit = self.0.lock();
         *credit = (*credit).min(0).saturating_add_unsigned(granted);
     }

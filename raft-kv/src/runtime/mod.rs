@@ -568,6 +568,11 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskMeasured(measurement)));
     }
 
+    /// Reports that this member has refused a snapshot for lack of disk space.
+    pub fn no_room_for_snapshot(&self) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::NoRoomForSnapshot));
+    }
+
     /// Returns the engine's conclusions from the latest measurements of all disks.
     pub async fn disk_outlook(&self) -> Result<DiskOutlook, Error> {
         self.ask_engine(RaftThreadMessage::DiskOutlook).await

@@ -255,7 +255,7 @@ impl RaftThread {
                     drop(response.send(self.engine.catch_up_problems()))
                 }
                 RaftThreadMessage::DiskOutlook(response) => {
-                    let _ = response.send(self.engine.disk_outlook(self.clock.elapsed()));
+                    let _ = response.send(self.engine.disk_outlook());
                 }
                 RaftThreadMessage::LeasesByExpiry(response) => {
                     drop(response.send(self.engine.leases_by_expiry()))

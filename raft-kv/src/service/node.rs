@@ -132,9 +132,9 @@ impl Node {
         *self.service.scrub_status.lock()
     }
 
-    /// Whether the member has stopped because its data is damaged, or because it was
-    /// [readmitted](crate::config::Readmission) after a CA rotation had excluded it. If so, the
-    /// next start fetches the data from the other members.
+    /// Whether the member has stopped because its data is damaged, because its outdated data leaves
+    /// no disk space to catch up, or because it was [readmitted](crate::config::Readmission) after
+    /// a CA rotation had excluded it. If so, the next start fetches the data from the other members.
     pub fn is_damaged(&self) -> bool {
         let member = &self.service.member;
         member.runtime.has_found_damage()

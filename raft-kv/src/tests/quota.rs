@@ -10,7 +10,7 @@ use super::support::{
     tuning, until, value,
 };
 use crate::backups::BackupError;
-use crate::config::{FreeSpace, Overrides};
+use crate::config::Overrides;
 use crate::history::{NewPoint, UndoRequest};
 use crate::kv::IdempotencyKey;
 use crate::orchestration::KeyValueStore;
@@ -142,7 +142,7 @@ async fn a_delete_or_rollback_that_could_fill_the_disk_of_another_member_is_reje
     }
 
     free.store(7 << 20, Ordering::Relaxed);
-    short(&client, 1).await;
+    alarmed(&client, 1).await;
     for error in [
         client.delete_with(DeleteRequest::prefix("k/")).await.unwrap_err(),
         client.check_rollback("empty", None, Default::default()).await.unwrap_err(),
@@ -174,6 +174,15 @@ async fn short(client: &Client, expect: usize) {
     eventually("the expected number of members has low disk space", look).await;
 }
 
+/// Waits until the member of `client` has applied this many alarms for low disk space.
+async fn alarmed(client: &Client, expect: usize) {
+    let has_alarms = async || {
+        let (_, alarms) = client.alarm(AlarmRequest::List(None)).await.unwrap();
+        alarms.iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow).count() == expect
+    };
+    until("the expected number of members has an alarm", has_alarms).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn low_disk_space_blocks_writes_until_space_is_free() {
@@ -191,10 +200,10 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
         Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }),
     );
 
-    free[1].store(1 << 20, Ordering::Relaxed);
-    short(&one, 1).await;
-    short(&two, 1).await;
-    assert_eq!(two.info().await.unwrap().1.disk_free, 1 << 20);
+    free[1].store(4 << 20, Ordering::Relaxed);
+    alarmed(&one, 1).await;
+    alarmed(&two, 1).await;
+    assert_eq!(two.info().await.unwrap().1.disk_free, 4 << 20);
     for client in [&one, &two] {
         assert_eq!(
             client.alarm(AlarmRequest::List(None)).await.unwrap().1,
@@ -213,15 +222,15 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.
     free[0].store(0, Ordering::Relaxed);
-    short(&one, 2).await;
+    alarmed(&one, 2).await;
     one.alarm(AlarmRequest::Activate(ids[0], AlarmKind::NoSpace)).await.unwrap();
     // This is enough space to avoid a new alarm, but not enough to clear an active one.
-    free[1].store(9 << 20, Ordering::Relaxed);
+    free[1].store((8 << 20) + (256 << 10), Ordering::Relaxed);
     free[0].store(plenty, Ordering::Relaxed);
-    short(&one, 1).await;
+    alarmed(&one, 1).await;
     assert_eq!(one.info().await.unwrap().1.disk_low, [ids[1]]);
     free[1].store(plenty, Ordering::Relaxed);
-    short(&one, 0).await;
+    alarmed(&one, 0).await;
     assert_eq!(
         one.alarm(AlarmRequest::List(None)).await.unwrap().1,
         [(ids[0], AlarmKind::NoSpace)]
@@ -233,41 +242,61 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     shut_down([first, second]).await;
 }
 
-/// A stopped member does not fill its disk, and must not block writes while it is off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn the_leader_clears_the_alarm_of_a_stopped_member() {
+async fn a_low_disk_blocks_writes_only_while_its_member_is_needed_for_the_quorum() {
     let dir = tempfile::tempdir().unwrap();
-    let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];
-    let disks = [("a", 0), ("b", 0), ("c", 1)];
-    let configs = disks.map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
+    let free = Arc::new(AtomicU64::new(1 << 40));
+    let [a, b, c] = ["a", "b", "c"].map(|name| config(dir.path(), name));
+    let [a, b, c] = cluster_of([a, b, with_free_space(c, &free)]).await.try_into().unwrap();
+    let client = a.client();
 
-    let [first, second, third] = cluster_of(configs).await.try_into().unwrap();
-    let (one, data_dir) =
-        (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
+    free.store(7 << 20, Ordering::Relaxed);
+    short(&client, 1).await;
+    short(&c.client(), 1).await;
+    client.put("k", "v").await.unwrap();
+    assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, []);
 
-    free[1].store(0, Ordering::Relaxed);
-    short(&one, 1).await;
-    third.shutdown().await.unwrap();
-
+    let data_dir = b.data_dir().to_owned();
+    b.shutdown().await.unwrap();
     let rejection = Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
-    let goes_on = async {
-        while let Err(error) = one.put("k", "v").await {
-            assert_eq!(error, rejection);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(90), goes_on)
-        .await
-        .expect("writes continue without the stopped member");
+    until("writes are rejected", async || client.put("k", "v").await == Err(rejection.clone()))
+        .await;
 
-    // After a restart with low disk space, the member raises the alarm again.
-    let full = tuning().disk_reserve_bytes(u64::MAX).free_space(FreeSpace::Custom(Arc::new(|| 0)));
-    let third = Node::open(&data_dir, Overrides::default(), full).await.unwrap();
-    short(&one, 1).await;
-    assert_eq!(one.put("k", "w").await.unwrap_err(), rejection);
+    let b = Node::open(&data_dir, Overrides::default(), tuning()).await.unwrap();
+    until("writes resume", async || client.put("k", "v").await.is_ok()).await;
+    shut_down([a, b, c]).await;
+}
 
-    shut_down([third, second, first]).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_paused_member_discards_its_data_once_the_data_of_the_cluster_fits_in_its_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = Arc::new(AtomicU64::new(1 << 40));
+    let [a, b, c] = ["a", "b", "c"].map(|name| config(dir.path(), name));
+    let [a, b, c] = cluster_of([a, b, with_free_space(c, &free)]).await.try_into().unwrap();
+    let client = a.client();
+    for number in 0..16 {
+        client.put(format!("large/{number}"), vec![7; 1 << 20]).await.unwrap();
+    }
+    client.put("kept", "v").await.unwrap();
+    assert_eq!(value(&c.client(), "kept").await.as_deref(), Some("v"));
+    c.service().member.runtime.state().rewrite(raft_kv_store::Table::Values).unwrap();
+
+    free.store(0, Ordering::Relaxed);
+    short(&client, 1).await;
+    let deleted = client.delete_with(DeleteRequest::prefix("large/")).await.unwrap().0.revision;
+    client.compact(deleted, true).await.unwrap();
+    a.service().member.runtime.state().rewrite(raft_kv_store::Table::Values).unwrap();
+
+    until("the member stops", async || c.is_damaged()).await;
+    let (old_id, data_dir) = (c.id(), c.data_dir().to_owned());
+    end([c]).await;
+    let c = Node::open(&data_dir, Overrides::default(), tuning()).await.unwrap();
+    assert_ne!(c.id(), old_id);
+    assert!(!data_dir.join("damaged").exists());
+    retried(async || c.client().get("kept").await).await;
+    shut_down([a, b, c]).await;
 }
 
 /// Encodes an export as the values of its keys, in many small blocks.

@@ -226,8 +226,9 @@ async fn one_snapshot_is_enough_even_if_it_outlasts_the_usual_log() {
 #[ignore = "slow"]
 async fn a_snapshot_whose_log_is_discarded_gives_its_files_to_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
-    let limited = Arc::new(AtomicU64::new(crate::limits::DISK_RESERVE_BYTES * 5 / 2));
-    let tuning = slow_snapshots().free_space(free_space(&limited));
+    let tuning = slow_snapshots();
+    let log_retention = tuning.log_retention.keep_after_snapshot(20);
+    let tuning = tuning.log_retention(log_retention);
 
     let is_reported = async |leader: &Node| {
         let followers = leader.client().info().await.unwrap().1.followers;

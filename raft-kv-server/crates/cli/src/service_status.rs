@@ -45,7 +45,7 @@ pub async fn follow(node: &Node) -> ! {
 
 fn describe(info: &Info) -> String {
     let state = match info.leader {
-        _ if info.disk_low.contains(&info.member) => "waiting for disk space to be freed",
+        _ if info.disk_low.contains(&info.member) => "low on disk space",
         None => "waiting for a leader, which requires a majority of the members to be reachable",
         Some(leader) if leader == info.member => "serving as the leader",
         Some(_) => "serving",

@@ -42,10 +42,10 @@ pub const MAX_PENDING_READS: usize = 4096;
 /// Size of the part of the log that is cached in memory for followers, in bytes.
 pub const LOG_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Size of a segment file of the Raft log, in bytes. A larger record has its own, larger file.
-pub const LOG_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+pub const LOG_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 /// Number of emptied segment files of the Raft log that are kept for reuse. One flush of the state
 /// frees about as many.
-pub const LOG_SPARE_SEGMENTS: usize = 4;
+pub const LOG_SPARE_SEGMENTS: usize = 16;
 /// Number of ticks between heartbeats.
 pub const HEARTBEAT_TICKS: usize = 2;
 /// The default and minimum number of ticks without a leader before an election: the election

@@ -60,9 +60,15 @@ impl<L: LogView> Engine<L> {
             self.leases.admit(origin.node, command, self.max_leases)?;
         }
 
-        // A paused member would never see the result of a write, so its clients should use another
-        // member.
-        if self.disk.pause(now).is_some() && matches!(request, NodeRequest::Command { .. }) {
+        // A member that cannot apply entries would never see the result of a write, so its clients
+        // should use another member. If it is a follower, it cannot catch up for a read either.
+        let is_follower = self.leadership.leader.is_some_and(|leader| leader != self.me);
+        let needs_entries = match request {
+            NodeRequest::Command { .. } => true,
+            NodeRequest::Barrier => is_follower,
+            _ => false,
+        };
+        if needs_entries && (self.disk.pause(now).is_some() || self.lacks_room_for_snapshot()) {
             return Err(Error::NotDone(NotDone::DiskFull));
         }
 

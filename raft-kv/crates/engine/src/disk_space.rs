@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, PeerMessage, RaftInput};
+use raft_kv_store::DiskUsage;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::StorageFailure;
 
 use crate::apply::ApplyReport;
-use crate::disk::{DiskMeasurement, DiskOutlook, DiskReport};
+use crate::disk::{DiskMeasurement, DiskOutlook, DiskReport, DiskSpace};
 use crate::engine::{Engine, EngineOutput};
 use crate::wire::PeerFrame;
 
@@ -22,13 +23,21 @@ impl<L: LogView> Engine<L> {
     }
 
     /// Returns this member's conclusions from the latest disk measurements.
-    pub fn disk_outlook(&self, now: Duration) -> DiskOutlook {
+    pub fn disk_outlook(&self) -> DiskOutlook {
+        let is_exhausted = self.disk.measurement.is_some_and(|disk| disk.room_for_deletes() == 0);
         DiskOutlook {
             space: self.disk.space,
             spare_bytes: self.disk.spare_bytes(),
+            is_stuck: is_exhausted || self.lacks_room_for_snapshot(),
+            low_members: self.disk_reports.low_members(),
             can_flush: self.disk.can_flush(),
-            limit: self.disk_reports.limit(now, &self.applied.conf),
+            limit: self.disk_reports.limit(&self.applied.conf),
         }
+    }
+
+    /// Whether this member has refused a snapshot for lack of space, and has applied nothing since.
+    pub(crate) fn lacks_room_for_snapshot(&self) -> bool {
+        self.snapshot_refused_at == Some(self.applied.index)
     }
 
     /// Handles a measurement of this member's disk.
@@ -38,14 +47,13 @@ impl<L: LogView> Engine<L> {
         measurement: Option<DiskMeasurement>,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let before = self.disk.space;
         self.disk.measured(now, measurement);
+        self.disk_reports.forget_outdated(now);
         self.report_disk(now, out);
         self.resume_applying(now, out)?;
 
         // The log gives up the entries for which there is no longer room, without waiting for a flush.
-        self.flushes.low_disk_bytes = self.disk.low_log_bytes();
-        if self.disk.is_low() || self.disk.space < before {
+        if self.disk.space < DiskSpace::Ample {
             self.truncate_log(now, None, out)?;
         }
         Ok(())
@@ -86,9 +94,9 @@ impl<L: LogView> Engine<L> {
     /// Sends the last measurement to the leader. A voter also sends it to every possible successor.
     fn report_disk(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         let Some(measurement) = self.disk.measurement else { return };
-        let (space, written) = (self.disk.space, self.disk.usage.written);
-        let (is_paused, last_index) = (self.disk.pause(now).is_some(), self.core.last_index());
-        let report = DiskReport { measurement, space, is_paused, last_index, written };
+        let DiskUsage { written, leased } = self.disk.usage;
+        let (space, last_index) = (self.disk.space, self.core.last_index());
+        let report = DiskReport { measurement, space, last_index, written, leased };
         self.handle_disk_report(now, self.me, report);
 
         let is_voter = self.applied.conf.votes(self.me);
@@ -111,9 +119,9 @@ impl<L: LogView> Engine<L> {
 
         // Only applying entries lets the log shrink, so the log must not take the space for that.
         let can_apply = self.core.handed_out() > self.applied.index;
-        let exceeds = |bytes| self.core.log().first_within(bytes) > self.applied.index + 1;
-        let must_apply_first = can_apply && self.disk.low_log_bytes().is_some_and(exceeds);
-        if must_apply_first {
+        let has_backlog =
+            || self.core.log().first_within(self.disk.log_bytes()) > self.applied.index + 1;
+        if can_apply && self.disk.is_low() && has_backlog() {
             return false;
         }
 

@@ -96,6 +96,8 @@ pub enum EngineInput<P> {
     /// This member's disk was measured; `None` if that has failed. This must be repeated regularly,
     /// because each measurement allows only a limited amount of writes.
     DiskMeasured(Option<DiskMeasurement>),
+    /// This member has refused a snapshot for lack of disk space.
+    NoRoomForSnapshot,
     /// Whether the threads that serve this member's clients are stuck. They are assumed to be
     /// working until this input says otherwise.
     ClientThreadsHang(bool),
@@ -245,6 +247,8 @@ pub struct Engine<L: LogView> {
     pub(crate) job: JobPacer,
     pub(crate) disk: OwnDisk,
     pub(crate) disk_reports: DiskReports,
+    /// The last entry that was applied when this member last had no room for a snapshot.
+    pub(crate) snapshot_refused_at: Option<Index>,
     pub(crate) snapshots: OutgoingSnapshots,
     pub(crate) catch_up: CatchUpTracker,
     /// When the shutdown began.
@@ -323,6 +327,7 @@ impl<L: LogView> Engine<L> {
             flow_control: FlowControl::default(),
             job: JobPacer::new(start.job),
             disk: OwnDisk::new(start.disk_usage),
+            snapshot_refused_at: None,
             disk_reports: DiskReports::new(start.low_disks.unwrap_or_default(), start.disk_share),
             snapshots: OutgoingSnapshots::default(),
             catch_up: CatchUpTracker::default(),
@@ -514,6 +519,10 @@ impl<L: LogView> Engine<L> {
             }
             EngineInput::Flushed(meta) => self.flushed(now, &meta, out),
             EngineInput::DiskMeasured(measurement) => self.disk_measured(now, measurement, out),
+            EngineInput::NoRoomForSnapshot => {
+                self.snapshot_refused_at = Some(self.applied.index);
+                Ok(())
+            }
             EngineInput::ClientThreadsHang(hang) => {
                 self.health.clients_wait_since = hang.then_some(now);
                 Ok(())

@@ -23,8 +23,8 @@ pub struct LogRetention {
     pub keep_at_most: Index,
     /// The most bytes of entries kept for such a follower.
     pub keep_at_most_bytes: u64,
-    /// The most entries kept for a follower that is catching up from a snapshot. While the disk has
-    /// ample space, this replaces the two limits above. Each entry takes 24 bytes of memory.
+    /// The most entries kept for a follower that is catching up from a snapshot. This replaces the
+    /// two limits above. Each entry takes 24 bytes of memory.
     pub keep_after_snapshot: Index,
 }
 
@@ -56,8 +56,6 @@ pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,
     /// The quota of the applied state.
     pub(crate) quota: Option<u64>,
-    /// While the disk is low, this many bytes of entries trigger a flush, so that the log can shrink.
-    pub(crate) low_disk_bytes: Option<u64>,
     /// The last entry that a flush has covered since the process started.
     pub(crate) flushed: SnapshotMeta,
     unflushed_bytes: usize,
@@ -104,7 +102,6 @@ impl FlushSchedule {
     pub(crate) fn start_if_due(&mut self, now: Duration, must_erase: bool) -> Option<Flush> {
         let since = now.saturating_sub(self.last_flush);
         let is_due = self.unflushed_bytes >= self.retention.flush_bytes
-            || self.low_disk_bytes.is_some_and(|bytes| self.unflushed_bytes as u64 > bytes)
             || (since >= self.retention.flush_after && self.unflushed_bytes > 0);
         // The last attempt left some data behind, or this member restarted before it was complete.
         let is_erase_due = must_erase && since >= ERASE_RETRY_INTERVAL;

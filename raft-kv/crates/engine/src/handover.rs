@@ -55,7 +55,7 @@ impl<L: LogView> Engine<L> {
     }
 
     /// Whether the member `id` can become a voter without harming the cluster. A voter with a full
-    /// disk, for example, would stop all writes.
+    /// disk, for example, would enlarge the quorum without adding any room.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
         let is_fit = |health: Health| health.apply_delay < self.election_timeout;
         // A restored cluster rejects even deletes until it has enough voters, so it could never make

@@ -29,14 +29,13 @@ pub const USUAL_KEPT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member checks its free disk space when less than 1 GiB or four reserves are free.
 pub const LOW_DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A voter's free space no longer limits writes if the voter has not reported it for this long.
+/// A member's free space no longer counts if the member has not reported it for this long.
 pub const DISK_REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// A member pauses when its free disk space falls below this many bytes, or below a quarter of its
 /// reserve if that is less.
 pub const MAX_PAUSE_FLOOR_BYTES: u64 = 64 * 1024 * 1024;
-/// The low-disk alarm of a member is deactivated if the leader has not heard from the member for
-/// this long.
-pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Disk space must be short for this long before the cluster shrinks its history.
+pub const LASTING_DISK_SHORTAGE: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 

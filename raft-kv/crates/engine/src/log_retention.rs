@@ -3,7 +3,8 @@
 //! No entry is removed before the state that contains it is flushed. A follower that responds gets
 //! the entries that it lacks from the log, up to a limit; beyond it, it gets a snapshot.
 //! [`LogRetention`] has the limits. They are higher for a follower that is already catching up from a
-//! snapshot, because another snapshot would not get it any closer.
+//! snapshot, because another snapshot would not get it any closer. The free disk space limits the
+//! log in either case.
 //!
 //! This is log compaction for a state machine on disk (thesis, §5.2).
 
@@ -13,7 +14,6 @@ use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
-use crate::disk::DiskSpace;
 use crate::engine::{Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
 use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
@@ -109,10 +109,7 @@ impl<L: LogView> Engine<L> {
         let for_absent = flushed.saturating_sub(keep).max(beyond(quota));
 
         // Every start reads the whole log, so keep it long only while a member is behind.
-        let is_short = self.disk.space <= DiskSpace::Short;
-        let usual_bytes = if is_short { MIN_KEPT_LOG_BYTES } else { USUAL_KEPT_LOG_BYTES };
-        let mut unneeded = for_absent.max(beyond(usual_bytes));
-        let mut slowest_voter = flushed;
+        let mut unneeded = for_absent.max(beyond(USUAL_KEPT_LOG_BYTES));
         for (id, progress) in self.core.status().progress {
             // More is kept for followers that respond. They may be catching up from a snapshot, and
             // would otherwise need another.
@@ -120,11 +117,6 @@ impl<L: LogView> Engine<L> {
                 || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW);
             let oldest = if responds { 0 } else { for_absent };
             unneeded = unneeded.min(progress.matched.max(oldest));
-
-            let follows_log = progress.matched + 1 >= self.core.log().first_index();
-            if responds && follows_log && self.applied.conf.votes(id) {
-                slowest_voter = slowest_voter.min(progress.matched);
-            }
         }
 
         let keeps_little = self.must_erase() || self.disk.is_low();
@@ -132,22 +124,14 @@ impl<L: LogView> Engine<L> {
             unneeded = unneeded.min(checkpoint);
         }
 
-        // If this disk is low, the other disks probably have no room for a snapshot. The log
-        // therefore keeps a few entries for a member that restarts and, for as long as possible,
-        // everything that a voter lacks.
-        if let Some(bytes) = self.disk.low_log_bytes() {
-            let spared_after = if self.disk.is_critical() { flushed } else { slowest_voter };
-            unneeded = unneeded.max(beyond(bytes).min(spared_after));
-        }
         let within_limits =
             unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(keep_at_most_bytes));
 
         // Only a member that is catching up from a snapshot may exceed these limits.
-        let has_room = |after: &Index| {
-            self.disk.space == DiskSpace::Ample
-                && flushed.saturating_sub(*after) <= keep_after_snapshot
-        };
-        let after_snapshot = self.catch_up.needed_after(now).filter(has_room);
-        after_snapshot.map_or(within_limits, |after| after.min(within_limits))
+        let is_near = |after: &Index| flushed.saturating_sub(*after) <= keep_after_snapshot;
+        let after_snapshot = self.catch_up.needed_after(now).filter(is_near);
+        let unneeded = after_snapshot.map_or(within_limits, |after| after.min(within_limits));
+
+        unneeded.max(beyond(self.disk.log_bytes()))
     }
 }

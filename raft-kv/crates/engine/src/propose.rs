@@ -43,7 +43,7 @@ impl<L: LogView> Engine<L> {
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let room = self.room_in_log(now);
-        let disk_limit = self.disk_reports.limit(now, &self.applied.conf);
+        let disk_limit = self.disk_reports.limit(&self.applied.conf);
         let mut batcher =
             EntryBatcher { time: self.wall_clock, disk_limit, ..EntryBatcher::default() };
 
@@ -161,8 +161,7 @@ impl<L: LogView> Engine<L> {
         }
 
         if self.has_applied_own_term() && self.disk.window() > 0 {
-            let time_as_leader = self.responders.time_as_leader(now);
-            for command in self.disk_reports.due_commands(now, &self.applied.conf, time_as_leader) {
+            for command in self.disk_reports.due_commands(now, &self.applied.conf) {
                 batcher.push(self.internal(command), 0);
             }
         }

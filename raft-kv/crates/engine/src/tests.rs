@@ -868,11 +868,9 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
     cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(stranded))).unwrap();
 }
 
-/// The measurement of a large disk with this many bytes available.
+/// The measurement of a disk with this many bytes available.
 fn measured<P>(available: u64, reserve: u64) -> EngineInput<P> {
-    let disk =
-        DiskMeasurement { available, reserve, history_share: u64::MAX, ..Default::default() };
-    EngineInput::DiskMeasured(Some(disk))
+    EngineInput::DiskMeasured(Some(DiskMeasurement { available, reserve }))
 }
 
 #[test]

@@ -60,8 +60,11 @@ pub struct Info {
     pub usage: Usage,
     /// Free bytes on the disk that holds the data directory; 0 if unknown.
     pub disk_free: u64,
-    /// Members with low disk space, as this member knows them.
+    /// The members that do not have their disk reserve free. A voter knows the disks of all voters,
+    /// the leader also knows the learners' disks, and a learner knows only its own disk.
     pub disk_low: Vec<NodeId>,
+    /// Whether the cluster rejects new data, because too few voters have their reserve free.
+    pub disk_full: bool,
     /// Snapshots sent, received and in progress.
     #[serde(skip)]
     pub snapshots: TransferCounts,
@@ -116,6 +119,7 @@ wire_report!(Info + Default {
     usage,
     disk_free,
     disk_low,
+    disk_full,
     snapshots,
     scrub,
     log_first,

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use raft_kv_store::tables::StateView;
 use raft_kv_types::error::StorageFailure;
 
-use crate::database::{DatabaseSetup, StateOptions, failed};
+use crate::database::{DatabaseSetup, Merges, StateOptions, failed};
 use crate::generations::{
     Database, generation_dir, generations, install, io_failed, make_private_dir, sync, sync_tree,
 };
@@ -68,16 +68,14 @@ impl StateDb {
         shared.check(&old)?;
 
         // Open the copy before installing it, because a damaged copy must not replace a good state.
-        drop(shared.setup.open(with)?);
+        drop(shared.setup.open(with, Merges::Suspended)?);
         make_private_dir(with)?;
 
         let generation = old.generation + 1;
         // If a step fails from here on, either of the two states may be found at the next start, so
         // the store must be marked as failed.
-        let installed = install(with, &shared.dir, generation).and_then(|db_dir| {
-            let db = shared.setup.open(&db_dir)?;
-            Ok(Database::new(db, db_dir, generation))
-        });
+        let installed = install(with, &shared.dir, generation)
+            .and_then(|db_dir| Database::open(&shared.setup, db_dir, generation));
         let new = installed.map_err(|failure| shared.fail(failure))?;
 
         let new = StateVersion::new(SharedSnapshot::new(Arc::new(new)), &shared.setup.options);

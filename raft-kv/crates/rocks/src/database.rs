@@ -1,7 +1,6 @@
 //! Configures RocksDB and translates its errors. The order of writes is decided elsewhere.
 
 use std::path::Path;
-use std::time::Duration;
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
@@ -12,7 +11,7 @@ use rocksdb::{
 };
 
 use crate::check::is_data_file;
-use crate::limits::{MAX_DATABASE_FILES, MAX_KEY_BYTES};
+use crate::limits::{MAX_DATABASE_FILES, MAX_KEY_BYTES, MAX_MERGE_BYTES};
 
 /// Options for which the `rocksdb` crate has no setter:
 /// - The age, in seconds, at which a file on the last level is rewritten to drop data that only old
@@ -28,24 +27,34 @@ const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
      compression_opts={level=-1;max_compressed_bytes_per_kb=683};\
      target_file_size_is_upper_bound=true";
 
+// Files travel between members in snapshots and backups, so their layout must not depend on the disk
+// of the member that writes them.
+
+/// The target size of a table's first level after level 0, in bytes. RocksDB merges level 0 into that
+/// level at the latest when both are equally large.
+pub(crate) const BASE_LEVEL_BYTES: u64 = MAX_MERGE_BYTES / 4;
+/// RocksDB ends a file before it overlaps this many bytes of the next level, which limits the merges
+/// below the base level.
+pub(crate) const DEEP_MERGE_BYTES: u64 = MAX_MERGE_BYTES / 2;
+/// The size of a full SST file, in bytes. The default quota then fits into half of the files that
+/// stay open.
+pub(crate) const MAX_TABLE_FILE_BYTES: u64 = 32 << 20;
+/// The size of a full blob file, in bytes.
+const BLOB_FILE_BYTES: u64 = 32 << 20;
+
 /// How many files level 0 may have beyond its compaction trigger before writes are slowed down.
-const SPARE_FILES: i32 = 16;
-/// Each additional file delays writes by this much per MiB.
-const DELAY_PER_FILE: Duration = Duration::from_millis(8);
+const SPARE_FILES: u16 = 16;
 /// After this many additional files, writes stall until the compaction finishes. Before that, they
-/// gradually slow down to 2 MiB per second, which takes more than five minutes.
-const DELAYED_FILES: i32 = 64;
+/// slow down gradually.
+pub(crate) const DELAYED_FILES: u16 = 64;
 
 /// Every flush and compaction appends to the manifest, the list of the database's files. RocksDB
 /// rewrites it once it exceeds this size and mostly describes files that no longer exist. By default,
 /// it would wait until the manifest has 1 GiB.
 const MANIFEST_REWRITE_BYTES: usize = 1 << 20;
 
-/// RocksDB's default limit on a compaction, as a multiple of the size of a file.
-const FILES_PER_COMPACTION: u64 = 25;
-
 /// Returns the number of files on level 0 that triggers a compaction.
-fn compaction_trigger(table: Table) -> i32 {
+fn compaction_trigger(table: Table) -> u16 {
     // Only reads of old revisions search `Past`. More files can therefore accumulate before they
     // are merged with the older files, which are then rewritten less often.
     match table {
@@ -67,14 +76,9 @@ fn partition_bytes(table: Table) -> usize {
     }
 }
 
-/// Returns how long writes are delayed per MiB if a table has this many files on level 0.
-///
-/// RocksDB cannot slow our writes down gradually, because it only receives whole flushes. Once its
-/// own limit is reached, writes stall until a compaction finishes, and with gigabytes to merge,
-/// that takes longer than any client will wait.
-pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
-    let excess = i32::try_from(files).unwrap_or(i32::MAX) - compaction_trigger(table) - SPARE_FILES;
-    DELAY_PER_FILE * excess.clamp(0, DELAYED_FILES).unsigned_abs()
+/// Returns the number of files on level 0 above which writes are slowed down.
+pub(crate) fn first_delayed_file(table: Table) -> u16 {
+    compaction_trigger(table) + SPARE_FILES
 }
 
 /// The memory and threads that the state may use.
@@ -89,40 +93,10 @@ pub struct StateOptions {
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
-    /// The size of a table's first level after level 0, in bytes.
-    pub level_bytes: u64,
-    /// Roughly the most that one compaction may write before it deletes its input files, in bytes.
-    pub compaction_bytes: u64,
-    /// The size of the files that a compaction writes, in bytes. A compaction builds each file's
-    /// index in memory, which can take several times this size if the keys are long and share a
-    /// prefix.
+    /// The size of the files that a compaction writes, in bytes; at most 32 MiB are used. A
+    /// compaction builds each file's index in memory, which can take several times this size if the
+    /// keys are long and share a prefix.
     pub file_bytes: u64,
-}
-
-impl StateOptions {
-    /// Adapts the options to a small disk, on which a compaction may write only about `bytes`.
-    #[must_use]
-    pub fn with_compaction_bytes(self, bytes: u64) -> Self {
-        let compaction_bytes = self.compaction_bytes.min(bytes);
-        let level_bytes = self.level_bytes.min(compaction_bytes / 2);
-        let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize);
-        let file_bytes = self.file_bytes.min(level_bytes / 4);
-        Self { compaction_bytes, level_bytes, write_buffer_bytes, file_bytes, ..self }
-    }
-
-    /// The size of a full blob file, in bytes.
-    pub(crate) fn blob_file_bytes(&self) -> u64 {
-        self.level_bytes / 4
-    }
-
-    /// Returns the target size of this table's first level after level 0, in bytes. RocksDB merges
-    /// level 0 into that level at the latest when both are equally large.
-    pub(crate) fn base_level_bytes(&self, table: Table) -> u64 {
-        match table {
-            Table::Past => (4 * self.level_bytes).min(self.compaction_bytes / 2),
-            _ => self.level_bytes,
-        }
-    }
 }
 
 impl Default for StateOptions {
@@ -132,11 +106,16 @@ impl Default for StateOptions {
             value_cache_bytes: 0,
             write_buffer_bytes: 96 << 20,
             background_jobs: 2,
-            level_bytes: 256 << 20,
-            compaction_bytes: 2 << 30,
-            file_bytes: 64 << 20,
+            file_bytes: MAX_TABLE_FILE_BYTES,
         }
     }
+}
+
+/// Whether RocksDB may start compactions as soon as a database is open.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Merges {
+    Automatic,
+    Suspended,
 }
 
 /// The setup that all databases of one store share. An old database and its replacement use the
@@ -157,16 +136,16 @@ impl DatabaseSetup {
     pub(crate) fn create(&self, dir: &Path) -> Result<DB, StorageFailure> {
         let mut options = self.database();
         options.create_if_missing(true);
-        DB::open_cf_descriptors(&options, dir, self.tables())
+        DB::open_cf_descriptors(&options, dir, self.tables(Merges::Automatic))
             .map_err(|error| open_failed(dir, &error))
     }
 
     /// Opens the existing database in `dir`.
-    pub(crate) fn open(&self, dir: &Path) -> Result<DB, StorageFailure> {
+    pub(crate) fn open(&self, dir: &Path, merges: Merges) -> Result<DB, StorageFailure> {
         let mut options = self.database();
         options.create_if_missing(false);
         reject_unknown_tables(&options, dir)?;
-        DB::open_cf_descriptors(&options, dir, self.tables())
+        DB::open_cf_descriptors(&options, dir, self.tables(merges))
             .map_err(|error| open_failed(dir, &error))
     }
 
@@ -174,7 +153,7 @@ impl DatabaseSetup {
     pub(crate) fn open_to_read(&self, dir: &Path) -> Result<DB, StorageFailure> {
         let options = self.database();
         reject_unknown_tables(&options, dir)?;
-        DB::open_cf_descriptors_read_only(&options, dir, self.tables(), false)
+        DB::open_cf_descriptors_read_only(&options, dir, self.tables(Merges::Suspended), false)
             .map_err(|error| open_failed(dir, &error))
     }
 
@@ -204,10 +183,12 @@ impl DatabaseSetup {
         options
     }
 
-    fn tables(&self) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        Table::ALL
-            .into_iter()
-            .map(|table| ColumnFamilyDescriptor::new(table.name(), self.table(table)))
+    fn tables(&self, merges: Merges) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+        Table::ALL.into_iter().map(move |table| {
+            let mut options = self.table(table);
+            options.set_disable_auto_compactions(merges == Merges::Suspended);
+            ColumnFamilyDescriptor::new(table.name(), options)
+        })
     }
 
     fn table(&self, table: Table) -> Options {
@@ -248,16 +229,17 @@ impl DatabaseSetup {
 
         if table == Table::Values {
             options.set_enable_blob_files(true);
-            options.set_blob_file_size(self.options.blob_file_bytes());
+            options.set_blob_file_size(BLOB_FILE_BYTES);
             // A file moves to the next level unchanged only if both have the same compression.
             options.set_compression_type(DBCompressionType::None);
             // A value counts as garbage only once its tombstone has been compacted. Without this
             // collector, that would not happen until more values are written.
             options.add_compact_on_deletion_collector_factory(0, 0, 0.9);
         } else {
-            // Level 0 and the level after it are rewritten soon, so speed matters there.
+            // Only flushes are not compressed. If a merge wrote to an uncompressed level, its output
+            // could be many times as large as its input.
             let mut levels = [DBCompressionType::Zstd; 7];
-            levels[..2].fill(DBCompressionType::None);
+            levels[0] = DBCompressionType::None;
             options.set_compression_per_level(&levels);
             // Compaction of history removes long runs of keys at the start of a table. Without
             // this, every scan from the start would step over the removed keys.
@@ -269,19 +251,14 @@ impl DatabaseSetup {
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_level_compaction_dynamic_level_bytes(true);
 
-        let limit = compaction_trigger(table) + SPARE_FILES + DELAYED_FILES;
-        options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
-        options.set_level_zero_slowdown_writes_trigger(limit);
-        options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
+        let limit = first_delayed_file(table) + DELAYED_FILES;
+        options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table).into());
+        options.set_level_zero_slowdown_writes_trigger(limit.into());
+        options.set_level_zero_stop_writes_trigger((limit + SPARE_FILES).into());
 
-        let StateOptions { level_bytes, file_bytes, compaction_bytes, .. } = self.options;
-        options.set_max_bytes_for_level_base(self.options.base_level_bytes(table));
-        options.set_target_file_size_base(file_bytes);
-        options.set_max_compaction_bytes(match table {
-            // A small file of tombstones can overlap the whole table.
-            Table::Values => 2 * level_bytes,
-            _ => compaction_bytes.min(FILES_PER_COMPACTION * file_bytes),
-        });
+        options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+        options.set_target_file_size_base(self.options.file_bytes.min(MAX_TABLE_FILE_BYTES));
+        options.set_max_compaction_bytes(DEEP_MERGE_BYTES);
 
         if table == Table::Trust {
             // Data sealed with a retired key must disappear as soon as no reader needs it.

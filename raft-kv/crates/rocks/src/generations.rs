@@ -5,8 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
+use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
 use rocksdb::DB;
+
+use crate::database::{DatabaseSetup, Merges};
+use crate::limits::MAX_MERGE_BYTES;
 
 /// One open generation. It is closed when its last user drops it. If another generation has
 /// replaced it, its directory is removed too.
@@ -16,11 +20,33 @@ pub(crate) struct Database {
     pub(crate) dir: PathBuf,
     pub(crate) generation: u64,
     pub(crate) replaced: AtomicBool,
+    /// For each table, whether RocksDB has been told not to start merges.
+    pub(crate) suspended_merges: [AtomicBool; Table::ALL.len()],
 }
 
 impl Database {
-    pub(crate) fn new(db: DB, dir: PathBuf, generation: u64) -> Self {
-        Self { db: Some(db), dir, generation, replaced: AtomicBool::new(false) }
+    /// Opens the existing database in `dir`.
+    pub(crate) fn open(
+        setup: &DatabaseSetup,
+        dir: PathBuf,
+        generation: u64,
+    ) -> Result<Self, StorageFailure> {
+        // RocksDB starts merges as soon as it is open. If they filled the disk, the member would
+        // stop again at every start.
+        let little_free = free_bytes(&dir).filter(|free| *free < 2 * MAX_MERGE_BYTES);
+        let merges = if little_free.is_some() { Merges::Suspended } else { Merges::Automatic };
+
+        let database = Self {
+            db: Some(setup.open(&dir, merges)?),
+            dir,
+            generation,
+            replaced: AtomicBool::new(false),
+            suspended_merges: Table::ALL.map(|_| AtomicBool::new(merges == Merges::Suspended)),
+        };
+        if let Some(free) = little_free {
+            database.limit_merges(free)?;
+        }
+        Ok(database)
     }
 
     pub(crate) fn db(&self) -> &DB {
@@ -36,6 +62,12 @@ impl Drop for Database {
             let _ = fs::remove_dir_all(&self.dir);
         }
     }
+}
+
+/// The free space on the disk that holds `dir`, in bytes, unless it cannot be measured.
+pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
+    let stats = rustix::fs::statvfs(dir).ok()?;
+    Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 pub(crate) fn generation_dir(dir: &Path, generation: u64) -> PathBuf {

@@ -6,7 +6,7 @@
 //! | `state_version`, `sorted_runs`, `shared_snapshot` | what a view reads: recent writes in memory, and RocksDB below them |
 //! | `value_files`, `value_cache` | large values: the collection of their garbage, and their cache |
 //! | `database`, `data_files`, `generations` | RocksDB's settings, errors and files, and the directories of the state |
-//! | [`compaction_space`] | the disk space that the next compaction needs |
+//! | `merges` | the limits on the disk space that RocksDB's compactions use |
 //! | [`checkpoint`] | complete copies of the state, and how one replaces it |
 //! | [`check`], [`scrub`] | the search for damaged files, offline and while a member runs |
 //! | [`limits`] | this crate's limits |
@@ -22,11 +22,11 @@
 
 pub mod check;
 pub mod checkpoint;
-pub mod compaction_space;
 mod data_files;
 mod database;
 mod generations;
 pub mod limits;
+mod merges;
 pub mod scrub;
 mod shared_snapshot;
 mod sorted_runs;

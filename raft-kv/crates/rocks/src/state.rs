@@ -35,9 +35,9 @@ use tokio::sync::Notify;
 use crate::check::{check_ends, missing};
 use crate::data_files::data_files_of;
 pub use crate::database::StateOptions;
-use crate::database::{DatabaseSetup, failed, family, write_delay};
+use crate::database::{DatabaseSetup, failed, family};
 use crate::generations::{
-    Database, generation_dir, generations, install, io_failed, make_private_dir,
+    Database, free_bytes, generation_dir, generations, install, io_failed, make_private_dir,
 };
 use crate::shared_snapshot::SharedSnapshot;
 use crate::sorted_runs::{Record, Run};
@@ -105,9 +105,8 @@ impl StateDb {
             Some(newest) => *newest,
             None => create_first(dir, &setup)?,
         };
-        let db_dir = generation_dir(dir, generation);
-        let db = setup.open(&db_dir)?;
-        reject_incomplete_files(&db, &db_dir)?;
+        let database = Database::open(&setup, generation_dir(dir, generation), generation)?;
+        reject_incomplete_files(database.db(), &database.dir)?;
 
         // Only now that RocksDB holds its lock is it certain that no other process is using the
         // directory.
@@ -116,7 +115,7 @@ impl StateDb {
             fs::remove_dir_all(&db_dir).map_err(|error| io_failed(&db_dir, "removing", &error))?;
         }
 
-        let stored = SharedSnapshot::new(Arc::new(Database::new(db, db_dir, generation)));
+        let stored = SharedSnapshot::new(Arc::new(database));
         let shared = StateShared {
             dir: dir.into(),
             setup,
@@ -366,7 +365,7 @@ impl StateStore for StateDb {
         // full.
         if self.shared.is_behind.load(Ordering::Relaxed) {
             let mebibytes = unflushed.saturating_sub(before) as f64 / f64::from(1 << 20);
-            thread::sleep(self.shared.update_delay().mul_f64(mebibytes));
+            thread::sleep(self.shared.update_delay()?.mul_f64(mebibytes));
         }
         if unflushed >= self.shared.setup.options.write_buffer_bytes {
             self.shared.flush()?;
@@ -449,22 +448,15 @@ impl StateShared {
         flushed.map_err(|error| self.fail(failed(&database.dir, "flushing", &error)))?;
 
         self.durations.flush.record(begun.elapsed());
-        self.update_delay();
+        self.update_delay()?;
         Ok(database)
     }
 
     /// Records whether compactions are behind, and returns the resulting write delay per MiB.
-    fn update_delay(&self) -> Duration {
-        let database = self.database();
-        let property = properties::num_files_at_level(0);
-        let delay = |table| {
-            let files =
-                database.db().property_int_value_cf(family(database.db(), table), &property);
-            write_delay(table, files.ok().flatten().unwrap_or(0))
-        };
-        let delay = Table::ALL.into_iter().map(delay).max().unwrap_or_default();
+    fn update_delay(&self) -> Result<Duration, StorageFailure> {
+        let delay = self.database().write_delay().map_err(|failure| self.fail(failure))?;
         self.is_behind.store(!delay.is_zero(), Ordering::Relaxed);
-        delay
+        Ok(delay)
     }
 
     /// Fails if a failure is known.
@@ -720,9 +712,8 @@ const LOW_SPACE_BYTES: u64 = 64 << 20;
 /// report it.
 fn background_failed(dir: &Path) -> io::Error {
     let why = "RocksDB reports that a background write failed";
-    let free = rustix::fs::statvfs(dir).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
-    match free {
-        Ok(free) if free < LOW_SPACE_BYTES => {
+    match free_bytes(dir) {
+        Some(free) if free < LOW_SPACE_BYTES => {
             io::Error::new(io::ErrorKind::StorageFull, format!("{why}; {free} bytes are free"))
         }
         _ => io::Error::other(why),

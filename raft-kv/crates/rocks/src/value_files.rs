@@ -10,7 +10,7 @@ use raft_kv_types::error::StorageFailure;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
 
 use crate::data_files::{ValueFile, value_files};
-use crate::database::{failed, family};
+use crate::database::{DEEP_MERGE_BYTES, failed, family};
 use crate::state::StateDb;
 
 /// Less garbage than this is not worth a pass, in bytes.
@@ -19,23 +19,18 @@ const MIN_GARBAGE: u64 = 4 << 20;
 /// small on average.
 const MAX_SMALL_FILES: usize = 256;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
-/// A pass also rewrites all keys, so to be worthwhile, it may move this many bytes of values per
-/// byte of keys.
-const VALUES_PER_KEY_BYTE: u64 = 4;
 /// RocksDB keeps a readahead buffer for each file until the pass ends. A pass over more files than
 /// this therefore reads without readahead.
 const MAX_READAHEAD_FILES: usize = 8;
 const READAHEAD_BYTES: usize = 1 << 20;
 
-/// Returns how many of the oldest `files` a pass should empty, if it may write `room` bytes into
-/// files of `file_bytes` each. RocksDB cannot skip an older file.
-fn files_to_empty(files: &[ValueFile], garbage_percent: u64, room: u64, file_bytes: u64) -> usize {
+/// Returns how many of the oldest `files` a pass should empty, if it may write `room` bytes.
+/// RocksDB cannot skip an older file.
+fn files_to_empty(files: &[ValueFile], garbage_percent: u64, room: u64) -> usize {
     let total: u64 = files.iter().map(|file| file.bytes).sum();
     let garbage: u64 = files.iter().map(|file| file.garbage).sum();
 
-    // On a small disk, even full files are small. Merging those would never end.
-    let small_bytes = SMALL_FILE_BYTES.min(file_bytes / 4);
-    let are_small = files.len() > MAX_SMALL_FILES && total < files.len() as u64 * small_bytes;
+    let are_small = files.len() > MAX_SMALL_FILES && total < files.len() as u64 * SMALL_FILE_BYTES;
     let has_garbage = garbage >= MIN_GARBAGE && garbage * 100 > total * garbage_percent;
     if !are_small && !has_garbage {
         return 0;
@@ -64,10 +59,9 @@ impl StateDb {
 
         let keys = db.property_int_value_cf(table, properties::TOTAL_SST_FILES_SIZE);
         let keys = keys.map_err(|error| failed(dir, "measuring", &error))?.unwrap_or(0);
-        let usual = self.shared.setup.options.level_bytes.max(VALUES_PER_KEY_BYTE * keys);
-        let room = usual.min(room.saturating_sub(keys));
-        let file_bytes = self.shared.setup.options.blob_file_bytes();
-        if files_to_empty(&value_files(db, dir)?, garbage_percent, room, file_bytes) == 0 {
+        // A pass also rewrites all keys.
+        let room = room.saturating_sub(keys).min(DEEP_MERGE_BYTES);
+        if files_to_empty(&value_files(db, dir)?, garbage_percent, room) == 0 {
             return Ok(false);
         }
 
@@ -76,7 +70,7 @@ impl StateDb {
         let all = None::<&[u8]>;
         db.compact_range_cf(table, all, all);
         let files = value_files(db, dir)?;
-        let count = files_to_empty(&files, garbage_percent, room, file_bytes);
+        let count = files_to_empty(&files, garbage_percent, room);
 
         if count > 0 {
             // Add a half, because RocksDB rounds the number of files down.
@@ -122,7 +116,7 @@ mod tests {
                 garbage: garbage * MIB,
             };
             let files = Vec::from_iter(files.iter().map(file));
-            assert_eq!(files_to_empty(&files, 40, room * MIB, 64 * MIB), expected, "{files:?}");
+            assert_eq!(files_to_empty(&files, 40, room * MIB), expected, "{files:?}");
         };
         check(&[(10, 7), (10, 0)], 100, 0);
         check(&[(10, 9), (10, 5), (10, 0)], 100, 1);
@@ -131,12 +125,6 @@ mod tests {
         check(&[(10, 0), (10, 9), (10, 9)], 9, 0);
         check(&[(1, 0); 300], 100, 100);
         check(&[(5, 0); 300], 100, 0);
-    }
-
-    #[test]
-    fn the_full_files_of_a_small_disk_are_not_merged() {
-        let full = |_| ValueFile { name: String::new(), bytes: MIB, garbage: 0 };
-        assert_eq!(files_to_empty(&Vec::from_iter((0..300).map(full)), 40, u64::MAX, MIB), 0);
     }
 
     #[test]

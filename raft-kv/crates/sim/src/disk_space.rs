@@ -13,9 +13,6 @@ use crate::HostId;
 use crate::cluster::{Cluster, ScheduledEvent};
 use crate::member::Host;
 
-/// As in production, the history may use the disk's size divided by this number.
-const DISK_SHARES: u64 = 8;
-
 impl Host {
     /// Whether the size of its disk is limited.
     pub fn has_limited_space(&self) -> bool {
@@ -46,8 +43,7 @@ impl Host {
     }
 
     pub(crate) fn measure_disk(&self, reserve: u64) -> DiskMeasurement {
-        let history_share = self.disk_bytes / DISK_SHARES;
-        DiskMeasurement { available: self.free(), reserve, history_share, ..Default::default() }
+        DiskMeasurement { available: self.free(), reserve }
     }
 }
 

@@ -2,8 +2,9 @@
 //! deleted, or their leases expire. In between, members may crash, one may return after missing the
 //! writes, and a rollback may try to bring back more data than fits.
 //!
-//! No member may stop or overfill its disk, and writes must resume without further help. The
-//! scenario uses its own cluster, because the clients of other runs write only a few keys.
+//! No member may stop or overfill its disk, and writes must resume without further help. The member
+//! with the smallest disk may fall behind, but must catch up once it has more space. The scenario
+//! uses its own cluster, because the clients of other runs write only a few keys.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::HostId;
 use crate::checks::{CheckResult, Violation, violation};
 use crate::cluster::{Cluster, ClusterEvent, ClusterOptions};
-use crate::member::StopReason;
+use crate::member::{Host, StopReason};
 use crate::scheduler::{pick, stream};
 
 const CHECK: &str = "data never fills a disk, and deleting it frees space";
@@ -55,7 +56,11 @@ pub(crate) fn check(seed: u64) -> CheckResult {
         2 => scenario.roll_back_too_much()?,
         _ => scenario.fill_without_a_member()?,
     }
-    scenario.repeat("writes did not resume", Command::Put(PutRequest::new("probe", "")))
+    scenario.repeat("writes did not resume", Command::Put(PutRequest::new("probe", "")))?;
+
+    // A real member would make room by rejoining, which the simulator does not model.
+    (0..HOSTS).for_each(|host| scenario.cluster.set_disk_bytes(host, u64::MAX));
+    scenario.wait_for("a member did not resume on a larger disk", is_settled)
 }
 
 struct Scenario {
@@ -76,7 +81,8 @@ impl Scenario {
         let usual = ClusterOptions::default();
         let options = ClusterOptions {
             log: LogOptions { segment_bytes: 4096, ..usual.log },
-            log_retention: LogRetention::default().flush_bytes(random.random_range(4000..40_000)),
+            // As in production, the log between two flushes takes a small part of the reserve.
+            log_retention: LogRetention::default().flush_bytes(random.random_range(2000..8000)),
             step_keys: random.random_range(2..8),
             ..usual
         };
@@ -108,7 +114,7 @@ impl Scenario {
         }
         self.fill()?;
         self.wait_for("the leases did not expire", |cluster| {
-            cluster.hosts()[0].read(read::leases).is_empty()
+            leader(cluster).is_some_and(|leader| leader.read(read::leases).is_empty())
         })
     }
 
@@ -146,9 +152,10 @@ impl Scenario {
 
         self.crash_rate = 0.0;
         self.wait_for("the rollback did not end", |cluster| {
-            is_settled(cluster) && !cluster.has_job(0)
+            let is_idle = |host: HostId| has_applied_log(cluster, host) && !cluster.has_job(host);
+            cluster.leader().is_some_and(is_idle)
         })?;
-        for point in self.cluster.hosts()[0].read(read::points) {
+        for point in leader(&self.cluster).expect("a leader is idle").read(read::points) {
             let remove = PointChange::Remove { name: point.name };
             self.repeat("a point was not removed", Command::Point(remove))?;
         }
@@ -180,18 +187,18 @@ impl Scenario {
         self.cluster.restart(absent, Duration::ZERO);
         self.run_for(2 * REQUEST_TIMEOUT)?;
         self.wait_for("a member without room was not reported", |cluster| {
-            let Some(leader) = cluster.leader().map(|host| &cluster.hosts()[host]) else {
-                return false;
-            };
+            let Some(leader) = leader(cluster) else { return false };
             is_settled(cluster)
-                || leader.read(read::low_disks).contains(&id)
-                || leader
-                    .engine()
-                    .is_some_and(|engine| engine.catch_up_problems().contains_key(&id))
+                || leader.engine().is_some_and(|engine| {
+                    engine.disk_outlook().low_members.contains(&id)
+                        || engine.catch_up_problems().contains_key(&id)
+                })
         })?;
 
         self.cluster.set_disk_bytes(absent, u64::MAX);
-        self.wait_for("a member did not resume on a larger disk", is_settled)?;
+        self.wait_for("a member did not resume on a larger disk", |cluster| {
+            has_applied_log(cluster, absent)
+        })?;
         self.delete_all()
     }
 
@@ -259,7 +266,11 @@ impl Scenario {
         let deadline = self.cluster.now() + GIVE_UP;
         loop {
             match self.ask(command.clone())? {
-                Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => return Ok(()),
+                Ok(_) => return Ok(()),
+                // An earlier attempt has succeeded.
+                Err(Error::Rejected(
+                    Rejection::LeaseExists { .. } | Rejection::ObjectNotFound { .. },
+                )) => return Ok(()),
                 Err(_) if self.cluster.now() < deadline => self.run_for(RETRY_DELAY)?,
                 Err(error) => return violation(CHECK, format!("{failure}: {error}")),
             };
@@ -333,11 +344,18 @@ impl Scenario {
     }
 }
 
-/// Whether all members run, and have applied the whole log of a leader.
+fn leader(cluster: &Cluster) -> Option<&Host> {
+    cluster.leader().map(|host| &cluster.hosts()[host])
+}
+
+/// Whether the member on `host` runs, and has applied the whole log of a leader.
+fn has_applied_log(cluster: &Cluster, host: HostId) -> bool {
+    let end = leader(cluster).and_then(Host::log_end).map(|end| end.index);
+    end.is_some() && cluster.hosts()[host].applied().map(|applied| applied.index) == end
+}
+
 fn is_settled(cluster: &Cluster) -> bool {
-    let end = cluster.leader().and_then(|leader| cluster.hosts()[leader].log_end());
-    let applied = || cluster.hosts().iter().map(|host| host.applied().map(|at| at.index));
-    end.is_some_and(|end| applied().all(|index| index == Some(end.index)))
+    (0..HOSTS).all(|host| has_applied_log(cluster, host))
 }
 
 fn key(number: usize) -> String {

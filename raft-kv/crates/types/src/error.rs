@@ -125,7 +125,7 @@ pub enum NotDone {
     NoState,
     /// The member has paused because its disk is full. It resumes when there is space again.
     #[error(
-        "this member has paused because its disk is full; free some space on it, or use another member"
+        "this member cannot keep up because its disk is full; free some space on it, or use another member"
     )]
     DiskFull,
     /// The client has used up its share of a limited resource, such as watches. The share is
@@ -622,16 +622,16 @@ pub enum Rejection {
         /// The quota, in bytes.
         quota: u64,
     },
-    /// The disk of a voter does not have enough free space for the request. Even a delete takes
-    /// space until the history is compacted.
+    /// Too few voters have enough free disk space for the request. Even a delete takes space until
+    /// the history is compacted.
     #[error(
-        "the request needs {needed} bytes of disk space, but a member has room for only {room}; \
-         free some space on that member, or split the request into smaller parts"
+        "the request needs {needed} bytes of disk space, but there is room for only {room}; \
+         free some space on the members, or split the request into smaller parts"
     )]
     NoDiskRoom {
         /// An estimate of what the request would write, in bytes.
         needed: u64,
-        /// The bytes that the fullest voter has room for.
+        /// The bytes that a quorum of the voters has room for.
         room: u64,
     },
     /// The receiver of a snapshot does not have enough free disk space for it.
@@ -742,9 +742,9 @@ fn alarmed(kind: AlarmKind) -> String {
             "the alarm {kind:?} is active; see `etcdctl alarm list`, fix its cause, then run \
              `etcdctl alarm disarm`"
         ),
-        AlarmKind::DiskLow => "the disk of a member is nearly full, so writes that need space are \
-                               rejected; free some space on that member, or delete keys. The \
-                               alarm clears automatically"
+        AlarmKind::DiskLow => "the members' disks are nearly full, so writes that need space are \
+                               rejected; free some space on the members that `raft-kv status` \
+                               lists, or delete keys. The alarm clears automatically"
             .into(),
     }
 }

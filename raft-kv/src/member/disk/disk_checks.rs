@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use raft_kv_types::log_limit::LogLimit;
+
 use crate::limits::DISK_CHECK_INTERVAL;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
@@ -13,14 +15,24 @@ impl MemberContext {
     pub(crate) async fn measure_disk(self: Arc<Self>) -> RoundResult {
         // A file system that hangs must not block other tasks.
         let measured = tokio::task::spawn_blocking(move || {
-            let measurement = self.disk.measure_for(self.runtime.state());
+            let state = self.runtime.state();
+            let measurement = self.disk.measure_for(state);
             self.runtime.disk_measured(measurement.as_ref().ok().copied());
-            measurement
+
+            let measurement = measurement.map_err(|error| {
+                TaskError::Other(format!("the free disk space can't be read: {error}"))
+            })?;
+            // A failure here must not slow down the measurements, on which the pause depends.
+            if let Err(error) = state.limit_merges(measurement.available) {
+                static FAILED: LogLimit = LogLimit::new();
+                if let Some(omitted) = FAILED.admit() {
+                    tracing::warn!(%error, omitted, "failed to adapt compactions to the free disk space");
+                }
+            }
+            Ok::<_, TaskError>(measurement)
         });
 
-        let measurement = measured.await.expect("the check does not panic").map_err(|error| {
-            TaskError::Other(format!("the free disk space can't be read: {error}"))
-        })?;
+        let measurement = measured.await.expect("the check does not panic")?;
         Ok(NextRound::after(measurement.interval()))
     }
 

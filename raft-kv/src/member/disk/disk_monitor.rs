@@ -1,23 +1,20 @@
-//! Measures a member's disk, and adapts the sizes of the log and the state to it.
+//! Measures a member's disk. The engine's `disk` module decides on the consequences.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft_kv_consensus::log::LogOptions;
 use raft_kv_engine::disk::DiskMeasurement;
-use raft_kv_engine::flush_schedule::LogRetention;
-use raft_kv_rocks::state::{StateDb, StateOptions};
+use raft_kv_rocks::state::StateDb;
 use raft_kv_types::error::Rejection;
+use rustix::fs::StatVfs;
 use tokio::sync::watch;
 
-use crate::limits::{DISK_SHARES, MIN_KEPT_LOG_BYTES};
+use crate::limits::{DISK_RESERVE_BYTES, LOG_SEGMENT_BYTES, MIN_VOLUME_BYTES};
 use crate::member::config::{FreeSpace, Tuning};
 
-/// The size of a log segment on the smallest disks, in bytes. The largest entry fits into one
-/// segment.
-const MIN_SEGMENT_BYTES: u64 = 2 << 20;
-/// The bytes that a compaction may write on the smallest disks: a quarter of their reserve.
-const MIN_COMPACTION_BYTES: u64 = 8 << 20;
+/// A free inode counts as this many free bytes, so that a file system that runs out of inodes is
+/// treated like any other full disk.
+const BYTES_PER_INODE: u64 = LOG_SEGMENT_BYTES;
 
 /// The disk of a data directory.
 #[derive(Debug)]
@@ -25,7 +22,6 @@ pub(crate) struct DiskMonitor {
     pub(crate) dir: PathBuf,
     source: FreeSpace,
     reserve: u64,
-    least: u64,
     /// The result of the last check.
     last: watch::Sender<Option<DiskStatus>>,
 }
@@ -35,32 +31,8 @@ pub(crate) struct DiskMonitor {
 pub(crate) struct DiskStatus {
     pub(crate) free: u64,
     pub(crate) reserve: u64,
-    /// The space that the log and the history may each take.
-    pub(crate) share: u64,
     /// The size of the files of the log.
     pub(crate) log_bytes: u64,
-}
-
-impl DiskStatus {
-    /// The options of the state for this disk. A compaction may write a fortieth of the disk, which
-    /// on a small disk is a quarter of the reserve.
-    pub(crate) fn limit_state(self, wanted: StateOptions) -> StateOptions {
-        wanted.with_compaction_bytes((self.share / 5).max(MIN_COMPACTION_BYTES))
-    }
-
-    /// The options of the log for this disk. A segment is allocated all at once and several are kept
-    /// for reuse, so each must be a small part of the reserve.
-    pub(crate) fn limit_segments(self, wanted: LogOptions) -> LogOptions {
-        let largest = 1 << (self.reserve / 16).max(MIN_SEGMENT_BYTES).ilog2();
-        LogOptions { segment_bytes: wanted.segment_bytes.min(largest), ..wanted }
-    }
-
-    /// The limits on the log for this disk.
-    pub(crate) fn limit_log(self, wanted: LogRetention) -> LogRetention {
-        let share = self.share.max(MIN_KEPT_LOG_BYTES);
-        let flush_bytes = wanted.flush_bytes.min(usize::try_from(share / 2).unwrap_or(usize::MAX));
-        wanted.flush_bytes(flush_bytes).keep_at_most_bytes(wanted.keep_at_most_bytes.min(share))
-    }
 }
 
 impl DiskMonitor {
@@ -69,7 +41,6 @@ impl DiskMonitor {
             dir: dir.to_owned(),
             source: tuning.free_space.clone(),
             reserve: tuning.disk_reserve_bytes,
-            least: tuning.log_segment_bytes.saturating_mul(2),
             last: watch::Sender::new(None),
         }
     }
@@ -86,34 +57,35 @@ impl DiskMonitor {
 
     /// Measures the disk together with what `state` is about to write to it. This may block.
     pub(crate) fn measure_for(&self, state: &StateDb) -> io::Result<DiskMeasurement> {
-        let by_table = state.compaction_space().map_err(io::Error::other)?;
-        let compaction_bytes = by_table.iter().map(|table| table.bytes).max().unwrap_or(0);
-        let compaction_backlog = by_table.iter().map(|table| table.backlog).max().unwrap_or(0);
-
         // Read the unflushed bytes first, so that a concurrent flush is counted twice rather than
         // not at all.
         let unflushed = state.unflushed_bytes();
-        let DiskStatus { free, reserve, share, .. } = self.measure()?;
-
-        let available = free.saturating_sub(unflushed);
-        Ok(DiskMeasurement {
-            available,
-            reserve,
-            compaction_bytes,
-            compaction_backlog,
-            history_share: share,
-        })
+        let DiskStatus { free, reserve, .. } = self.measure()?;
+        Ok(DiskMeasurement { available: free.saturating_sub(unflushed), reserve })
     }
 
-    /// Checks whether `bytes` more fit without using the reserve that the log needs. Reads the file
-    /// system, so it may block.
+    /// Logs a warning if the volume is too small for the guarantees about disk space.
+    pub(crate) fn warn_of_small_volume(&self) {
+        // A background task reports a disk that cannot be measured.
+        let Ok(DiskStatus { reserve, .. }) = self.measure() else { return };
+        if reserve < self.reserve.min(DISK_RESERVE_BYTES) {
+            tracing::warn!(
+                reserve,
+                "this volume is smaller than {} GiB, so the cluster's own data may fill it and stop \
+                 this member; use a larger volume in production",
+                MIN_VOLUME_BYTES >> 30
+            );
+        }
+    }
+
+    /// Checks whether a snapshot of `bytes` fits. Reads the file system, so it may block.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), Rejection> {
         // If the free space can't be read, accept the data. The writes will fail if the disk is
         // full.
         let Ok(DiskStatus { free, reserve, .. }) = self.measure() else { return Ok(()) };
 
-        // A snapshot may use the reserve except for the part that the log needs in the meantime.
-        let needed = bytes.saturating_add((reserve / 4).min(self.least));
+        // A snapshot may use most of the reserve, because it frees the space of the old state.
+        let needed = bytes.saturating_add(reserve / 8);
         if needed > free { Err(Rejection::InsufficientDiskSpace { needed, free }) } else { Ok(()) }
     }
 
@@ -121,21 +93,14 @@ impl DiskMonitor {
     pub(crate) fn measure(&self) -> io::Result<DiskStatus> {
         let (free, total) = match &self.source {
             FreeSpace::Custom(free) => (free(), u64::MAX),
-            FreeSpace::FileSystem => {
-                let stats = rustix::fs::statvfs(&self.dir)?;
-                (
-                    stats.f_bavail.saturating_mul(stats.f_frsize),
-                    stats.f_blocks.saturating_mul(stats.f_frsize),
-                )
-            }
+            FreeSpace::FileSystem => free_and_total(&rustix::fs::statvfs(&self.dir)?),
         };
 
         // Files come and go while they are listed.
         let log_files = std::fs::read_dir(self.dir.join("log")).into_iter().flatten();
         let status = DiskStatus {
             free,
-            reserve: reserve(self.reserve, total, self.least),
-            share: total / DISK_SHARES,
+            reserve: reserve(self.reserve, total),
             log_bytes: log_files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum(),
         };
 
@@ -144,9 +109,22 @@ impl DiskMonitor {
     }
 }
 
-/// The reserve for a disk of `total` bytes.
-fn reserve(wanted: u64, total: u64, least: u64) -> u64 {
-    wanted.min(total / 10).max(least)
+/// The free space and the size of a file system, in bytes.
+fn free_and_total(stats: &StatVfs) -> (u64, u64) {
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+
+    // File systems that create inodes on demand report that they have none.
+    let by_inodes =
+        if stats.f_files == 0 { u64::MAX } else { stats.f_favail.saturating_mul(BYTES_PER_INODE) };
+    (bytes(stats.f_bavail).min(by_inodes), bytes(stats.f_blocks))
+}
+
+/// The reserve on a file system of `total` bytes.
+fn reserve(wanted: u64, total: u64) -> u64 {
+    // A file system's own structures take a few percent of its volume.
+    let is_large_enough = total >= MIN_VOLUME_BYTES / 8 * 7;
+    let share = total / (MIN_VOLUME_BYTES / DISK_RESERVE_BYTES);
+    wanted.min(if is_large_enough { share.max(DISK_RESERVE_BYTES) } else { share })
 }
 
 #[cfg(test)]
@@ -156,13 +134,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserve_depends_on_the_disk_size() {
-        let check =
-            |wanted, total, least, expect| assert_eq!(reserve(wanted, total, least), expect);
-        check(256, 10_000, 32, 256);
-        check(256, 1_000, 32, 100);
-        check(256, 100, 32, 32);
-        check(256, u64::MAX, 32, 256);
+    fn the_reserve_shrinks_only_below_the_minimum_volume() {
+        let in_mebibytes = |total: u64| reserve(DISK_RESERVE_BYTES, total << 20) >> 20;
+        assert_eq!([1 << 20, 4096, 3900, 320].map(in_mebibytes), [1024, 1024, 1024, 80]);
+    }
+
+    #[test]
+    fn a_lack_of_inodes_counts_as_a_lack_of_space() {
+        let free = |f_files, f_favail| {
+            let real = rustix::fs::statvfs(".").unwrap();
+            free_and_total(&StatVfs { f_bavail: 1 << 30, f_frsize: 1, f_files, f_favail, ..real }).0
+        };
+        assert_eq!(free(1000, 1000), 1 << 30);
+        assert_eq!(free(1000, 2), 2 * BYTES_PER_INODE);
+        assert_eq!(free(0, 0), 1 << 30);
     }
 
     #[test]
@@ -172,7 +157,7 @@ mod tests {
         assert_eq!(disk.last(), None);
         let status = disk.measure().unwrap();
         assert_eq!(disk.last(), Some(status));
-        assert!(status.reserve >= disk.least);
+        assert!(status.free > 0 && status.reserve > 0);
         let missing = DiskMonitor::new(&dir.path().join("none"), &Tuning::default());
         assert_eq!(missing.measure().unwrap_err().kind(), io::ErrorKind::NotFound);
     }
@@ -181,7 +166,7 @@ mod tests {
     fn snapshots_that_fill_the_disk_are_rejected() {
         let disk = |free: u64| {
             let free_space = FreeSpace::Custom(Arc::new(move || free));
-            let tuning = Tuning { free_space, log_segment_bytes: 100, ..Tuning::default() };
+            let tuning = Tuning { free_space, disk_reserve_bytes: 1600, ..Tuning::default() };
             DiskMonitor::new(Path::new("."), &tuning)
         };
         assert_eq!(disk(1200).check_space(1000), Ok(()));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use raft_kv_engine::disk::{DiskOutlook, DiskSpace};
 use raft_kv_rocks::state::{ReclaimStep, StateDb};
-use raft_kv_store::{StateView, read};
+use raft_kv_store::{StateView, Table, read};
 use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, StorageFailure};
 
@@ -25,7 +25,7 @@ const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Large values are collected once this many percent of their files are garbage. Each byte is then
 /// written about twice.
 const GARBAGE_PERCENT: u64 = 40;
-/// The same threshold while the disk is short of space, or has to make room for the next checkpoint.
+/// The same threshold while the disk is short of space.
 const SHORT_DISK_GARBAGE_PERCENT: u64 = 5;
 /// While the disk is short, the tables are compacted again after changes of this fraction of the
 /// reserve.
@@ -41,8 +41,6 @@ pub(crate) struct ReclaimTask {
     steps: VecDeque<ReclaimStep>,
     /// The state when the last such compaction began.
     compacted: Option<StateSizes>,
-    /// Whether garbage may be left from the time when a checkpoint held the files.
-    follows_checkpoint: bool,
 }
 
 /// The sizes of the data that a state must keep, and of the data that it has released. The sizes
@@ -83,7 +81,7 @@ impl StateSizes {
 
 impl ReclaimTask {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, steps: VecDeque::new(), compacted: None, follows_checkpoint: false }
+        Self { member, steps: VecDeque::new(), compacted: None }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
@@ -92,42 +90,34 @@ impl ReclaimTask {
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
         if blocking(&state, |state| Ok(state.has_checkpoint())).await? {
-            self.follows_checkpoint = true;
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
 
         let disk = self.member.runtime.disk_outlook().await?;
         let is_short = disk.space <= DiskSpace::Short;
-        // The next checkpoint may follow soon, and would hold the garbage for just as long.
-        let is_urgent = is_short || (self.follows_checkpoint && disk.space < DiskSpace::Ample);
-        let percent = if is_urgent { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+        let percent = if is_short { SHORT_DISK_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
+        let spare_bytes = disk.spare_bytes;
         let has_collected =
-            blocking(&state, move |state| state.collect_values(percent, disk.spare_bytes)).await?;
-        self.follows_checkpoint &= has_collected;
+            blocking(&state, move |state| state.collect_values(percent, spare_bytes)).await?;
 
         if !is_short {
             self.steps.clear();
         } else if self.compact_tables(&state, disk).await? {
             return Ok(NextRound::now());
         }
-        Ok(NextRound::after(if has_collected && is_urgent {
-            PASS_INTERVAL
-        } else {
-            CHECK_INTERVAL
-        }))
+        Ok(NextRound::after(if has_collected && is_short { PASS_INTERVAL } else { CHECK_INTERVAL }))
     }
 
     /// Begins or continues a compaction of all tables, if one is needed and has room. Returns whether
     /// the next step should follow immediately.
     async fn compact_tables(&mut self, state: &StateDb, disk: DiskOutlook) -> Result<bool, Error> {
         let sizes = self.member.read(StateSizes::read)?;
-        let needed = blocking(state, StateDb::compaction_space).await?;
+        let needed = blocking(state, merge_bytes_by_table).await?;
         let kept_at_most = if sizes.is_collected { sizes.needed } else { u64::MAX };
 
         // A write that fails would stop the member. The steps that fit make room for the others.
-        let fits = |step: &ReclaimStep| {
-            needed[step.table as usize].bytes.min(kept_at_most) < disk.spare_bytes
-        };
+        let fits =
+            |step: &ReclaimStep| needed[step.table as usize].min(kept_at_most) < disk.spare_bytes;
         if let Some(step) = self.steps.iter().position(fits).and_then(|at| self.steps.remove(at)) {
             return blocking(state, move |state| state.reclaim(&step)).await.map(|()| true);
         }
@@ -149,6 +139,10 @@ impl ReclaimTask {
         // While old versions are being removed, compactions follow each other, but with a pause.
         Ok(self.compacted.insert(sizes).is_collected)
     }
+}
+
+fn merge_bytes_by_table(state: &StateDb) -> Result<Vec<u64>, StorageFailure> {
+    Table::ALL.into_iter().map(|table| state.merge_bytes(table)).collect()
 }
 
 async fn blocking<T: Send + 'static>(

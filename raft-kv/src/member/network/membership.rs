@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_kv_formats::info::Info;
 use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::{NodeConfig, check_addr};
 use raft_kv_net::Endpoint;
@@ -137,13 +138,15 @@ impl MemberContext {
 
     /// Whether a member responds to a request.
     pub(crate) async fn responds(&self, record: &MemberRecord) -> bool {
-        if record.id == self.me {
-            return true;
-        }
-        let Some(others) = self.others.upgrade() else { return false };
+        record.id == self.me || self.info_of(record).await.is_some()
+    }
+
+    /// The status of another member, if it responds.
+    pub(crate) async fn info_of(&self, record: &MemberRecord) -> Option<Info> {
+        let others = self.others.upgrade()?;
         // It may be connected at another address than the recorded one.
         let connecting = others.dialer(&record.addr, record.id);
-        send_request(connecting, call::Info, RESPONSE_TIMEOUT).await.is_ok()
+        send_request(connecting, call::Info, RESPONSE_TIMEOUT).await.ok().map(|info| *info)
     }
 
     /// Records this member's addresses in the cluster if it was started with new ones.

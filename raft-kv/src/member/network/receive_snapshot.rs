@@ -130,7 +130,12 @@ async fn check_disk_space(
         let received: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
         disk.check_space(bytes.saturating_sub(received))
     };
-    tokio::task::spawn_blocking(look).await.expect("the check does not panic")
+    let result = tokio::task::spawn_blocking(look).await.expect("the check does not panic");
+
+    if result.is_err() {
+        member.runtime.no_room_for_snapshot();
+    }
+    result
 }
 
 /// Verifies received files. They are byte-for-byte copies, so they include any corruption on the

@@ -23,6 +23,7 @@ pub(crate) async fn info(
 ) -> ServiceResult {
     let (status, _) = member.runtime.status().await?;
     let problems = member.runtime.catch_up_problems().await?;
+    let disk_low = member.runtime.disk_outlook().await?.low_members;
 
     // Read the compacted revision first, so that it can never exceed the current revision.
     let compacted = member.read(read::compacted)?;
@@ -57,7 +58,8 @@ pub(crate) async fn info(
         usage: member.read(read::usage)?,
         disk_free: disk.free,
         log_bytes: disk.log_bytes,
-        disk_low: member.read(read::low_disks)?,
+        disk_low,
+        disk_full: !member.read(read::low_disks)?.is_empty(),
         snapshots: member.snapshots(),
         scrub,
         log_first: status.first_index,

@@ -1,6 +1,7 @@
 //! Keeps the old versions that rollback points preserve within their size limit. The leader
 //! measures them whenever they may be close to the limit, and removes the oldest point if they
-//! exceed it.
+//! exceed it. It raises an alert before that, or before the points fill a disk that is smaller than
+//! their limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +12,14 @@ use raft_kv_store::read::{self, PointSpace};
 use raft_kv_types::PointChange;
 use raft_kv_types::error::Error;
 
+use crate::limits::MIN_POINT_BYTES;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two steps of a scan.
 const SCAN_PAUSE: Duration = Duration::from_millis(5);
-/// The points are measured again each time `1 / STEPS` of the limit has been written.
+/// The points are measured again each time `1 / STEPS` of their room has been written.
 const STEPS: u64 = 16;
 
 pub(crate) struct PointSpaceTask {
@@ -46,8 +48,7 @@ impl PointSpaceTask {
             if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
 
         let limit = space.limit;
-        let warning_threshold = space.limit / 5 * 4;
-        if space.at_most <= warning_threshold {
+        if self.warning(space.at_most, limit).is_none() {
             *self = Self::new(self.member.clone());
             *self.member.points_near_limit.lock() = None;
             return Ok(NextRound::after(CHECK_INTERVAL));
@@ -63,8 +64,8 @@ impl PointSpaceTask {
         let has_changed = limit != self.measured.limit || space.pins != self.measured.pins;
         let has_lost_points =
             self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
-        let is_outdated =
-            has_changed || space.written.abs_diff(self.measured.written) >= limit / STEPS;
+        let step = limit.min(self.disk_surplus().max(MIN_POINT_BYTES)) / STEPS;
+        let is_outdated = has_changed || space.written.abs_diff(self.measured.written) >= step;
         if has_lost_points || (self.scan.is_none() && is_outdated) {
             self.measured = space;
             self.scan = Some(Scan::default());
@@ -74,7 +75,7 @@ impl PointSpaceTask {
         let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &scan.next))?;
         let kept = scan.kept + bytes;
         if next.is_none() {
-            *self.member.points_near_limit.lock() = (kept > warning_threshold).then_some(limit);
+            *self.member.points_near_limit.lock() = self.warning(kept, limit);
             if kept > limit {
                 self.remove_oldest(kept, limit).await?;
             }
@@ -82,6 +83,33 @@ impl PointSpaceTask {
 
         self.scan = next.map(|next| Scan { kept, next });
         Ok(NextRound::after(SCAN_PAUSE))
+    }
+
+    /// Returns the text of the alert, if points that keep this many bytes call for one.
+    fn warning(&self, kept: u64, limit: u64) -> Option<String> {
+        const ADVICE: &str = "remove some with `raft-kv rollback point rm`";
+
+        if kept > limit / 5 * 4 {
+            return Some(format!(
+                "rollback points use more than 80 % of their limit of {} MiB, and the oldest \
+                 points are removed at the limit; {ADVICE}, or raise the quota",
+                limit >> 20
+            ));
+        }
+
+        // Points that keep very little are not the reason why a disk is full.
+        let fills_disk = kept > MIN_POINT_BYTES && kept / 4 > self.disk_surplus();
+        fills_disk.then(|| {
+            format!(
+                "rollback points use more than 80 % of the disk space that is left for them on \
+                 the leader; {ADVICE}, or use larger disks"
+            )
+        })
+    }
+
+    /// The free bytes on this member's disk beyond its reserve.
+    fn disk_surplus(&self) -> u64 {
+        self.member.disk.last().map_or(u64::MAX, |disk| disk.free.saturating_sub(disk.reserve))
     }
 
     async fn remove_oldest(&mut self, kept: u64, limit: u64) -> Result<(), Error> {

@@ -262,9 +262,7 @@ pub(crate) async fn open_parts(
         Err(StartError::Storage(damage)) if damage.is_damage => damage,
         Err(other) => return Err(other),
     };
-    if !damage::is_exclusion(&damage) {
-        damage::log_damage(dir, &damage);
-    }
+    damage::log_damage(dir, &damage);
     Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints, readmission)).await
 }
 
@@ -277,25 +275,18 @@ fn open_disk(
         return Err(damage.into());
     }
 
-    // If the disk cannot be measured, a background task reports that later.
     let monitor = DiskMonitor::new(dir.path(), tuning);
-    let mut options = tuning.memory.state_options();
-    let mut log_options = log_options(tuning);
-    let mut log_retention = tuning.memory.limit_log(tuning.log_retention);
-    if let Ok(disk) = monitor.measure() {
-        log_options = disk.limit_segments(log_options);
-        options = disk.limit_state(options);
-        log_retention = disk.limit_log(log_retention);
-    }
+    monitor.warn_of_small_volume();
 
     // Clients and threads may still use the files briefly after the node has stopped, so they share
     // ownership of the directory's lock.
-    let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
+    let state =
+        StateDb::open(&dir.join("state"), tuning.memory.state_options())?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
 
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
-    let (log, writer) = match RaftLog::open(files, log_options, identity, applied)? {
+    let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
         OpenedLog::Ready { log, writer, .. } => (log, writer),
         // The disk has lost entries that this member has acknowledged.
         OpenedLog::Incomplete { marker, end } => {
@@ -314,6 +305,8 @@ fn open_disk(
     let dir_path = dir.path().to_path_buf();
     let watches = tuning.memory.watch_capacity();
     let max_leases = tuning.memory.max_leases();
+    let log_retention = tuning.memory.limit_log(tuning.log_retention);
+    // If the disk cannot be measured, a background task reports that later.
     let disk = monitor.measure_for(&state).ok();
     Ok(RuntimeParts {
         identity,

@@ -58,6 +58,7 @@ use crate::member::network::receive_frames::forward_frames;
 use crate::member::network::receive_snapshot::remove_partial_snapshot_later;
 use crate::member::network::transport::MemberTransport;
 use crate::member::network::{membership, transport};
+use crate::recovery::no_room::NoRoomTask;
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
 use crate::service::access::audit::AuditLog;
@@ -654,6 +655,8 @@ fn spawn_maintenance_tasks(
     });
     tasks.repeat("disk-space", member.clone(), |member| member.clone().measure_disk().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
+    let no_room = NoRoomTask::new(member.clone(), dir.clone());
+    tasks.repeat("room-to-catch-up", no_room, |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
     tasks.repeat("log-output", (), |()| check_log_output().boxed());
     let comparison = CompareTask::new(member.clone(), tuning.compare_every);

@@ -137,10 +137,11 @@ fn low_disk_text(info: &Info) -> String {
         if *id == info.member { format!("{id} (this member)") } else { id.to_string() }
     };
     let members: Vec<String> = info.disk_low.iter().map(label).collect();
-    format!(
-        ", LOW at {}: writes that need space are rejected until space is freed",
-        members.join(", ")
-    )
+    let consequence = match info.disk_full {
+        true => ": writes that need space are rejected until space is freed",
+        false => "",
+    };
+    format!(", LOW at {}{consequence}", members.join(", "))
 }
 
 /// Shows this program's version. The member's and the cluster's versions are shown only if a member
@@ -273,7 +274,7 @@ mod tests {
         let expect = r#"{"cluster":"000000000000000c","member":"000000000000000a","name":"one","addr":"h:1",
             "leader":"000000000000000a","term":2,"learner":false,"committed":10,"applied":9,"revision":7,"compacted":3,
             "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
-             "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
+             "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],"disk_full":false,
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
              "cluster_version":0,"supported_version":0,"memory":268435456,"rollback":null,
              "backups":{"last":null,"due":null,"problem":null},
@@ -283,7 +284,7 @@ mod tests {
         assert_eq!(to_json(info_json(&info)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(to_json(info_json(&Info::default()))["leader"], Value::Null);
 
-        let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
+        let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], disk_full: true, ..info };
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));
         assert_eq!(

@@ -56,17 +56,17 @@ impl Verdict {
         let down = members.iter().filter(|member| status.is_down(member));
         let failing = status.responses.iter().flatten();
         let failing = failing.filter(|info| !info.background_failures.is_empty());
+        let low_disk_text = match info.disk_full {
+            true => "writes are rejected for lack of disk space on",
+            false => "disk space is low on",
+        };
         let findings: [(_, _, Vec<NodeId>); 3] = [
             (
                 AlertKind::MemberDown,
                 "no response from",
                 down.map(|member| member.record.id).collect(),
             ),
-            (
-                AlertKind::DiskLow,
-                "writes are rejected for lack of disk space on",
-                info.disk_low.clone(),
-            ),
+            (AlertKind::DiskLow, low_disk_text, info.disk_low.clone()),
             (
                 AlertKind::BackgroundTaskFailing,
                 "a background task is failing on",

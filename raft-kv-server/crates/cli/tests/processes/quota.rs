@@ -152,7 +152,7 @@ fn is_disk_low(member: &Member) -> bool {
     let info = member.cli(&["status"]).json();
     let low_members = info["disk_low"].as_array().unwrap();
     assert!(low_members.is_empty() || *low_members == [member.id.clone()], "{info}");
-    !low_members.is_empty()
+    info["disk_full"] == true
 }
 
 #[test]
@@ -165,14 +165,14 @@ fn writes_stop_on_a_full_disk_and_resume() {
 #[ignore = "needs a mount of its own"]
 fn a_small_disk_serves_a_hot_key_and_recovers() {
     let name = "quota::a_small_disk_serves_a_hot_key_and_recovers";
-    with_small_disk(name, 320, |disk| {
+    with_small_disk(name, 512, |disk| {
         let member = Member::init(disk);
         let mut value = vec![0_u8; 1 << 20];
         rand::fill(&mut value[..]);
         crate::process::with_client(&member.data_dir, None, async |client| {
             // The log or the history alone would fill the disk. Writes may pause while space is
             // released.
-            for _ in 0..330 {
+            for _ in 0..520 {
                 let put = async {
                     while client.put("hot", value.clone()).await.is_err() {
                         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -186,21 +186,21 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
             // Live keys fill the disk. Their space must return without any further write.
             for number in 0.. {
                 if let Err(error) = client.put(format!("big/{number:04}"), value.clone()).await {
-                    assert!(error.to_string().contains("nearly full"), "{error}");
+                    assert!(error.to_string().contains("free some space"), "{error}");
                     break;
                 }
             }
         });
 
         member.cli(&["del", "big/", "--prefix"]).assert_success();
-        // The disk is low, so the member compacts its history automatically.
+        // The history may keep the deleted values only as far as the disk has room for them.
         wait_until("the space is free", || {
-            member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(32 << 20)
+            member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(160 << 20)
         });
         crate::process::wait_for_success("writes continue", || member.cli(&["put", "k", "v"]));
 
         let info = member.cli(&["status"]).json();
-        assert!((1..128 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
+        assert!((1..160 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
     });
 }
 
@@ -208,7 +208,7 @@ fn check_full_disk(disk: &Path) {
     let member = Member::init(disk);
     member.cli(&["put", "before", "v"]).assert_success();
     assert!(!is_disk_low(&member));
-    let filler = FillerFile::with_free_space(disk, 16);
+    let filler = FillerFile::with_free_space(disk, 24);
     wait_until("disk space is low", || is_disk_low(&member));
     member
         .cli(&["put", "k", "v"])

@@ -1,16 +1,11 @@
-//! A measurement of a member's disk, and the thresholds that follow from it.
+//! A measurement of a member's disk, and how much of its reserve each kind of write may use.
 //!
-//! As the available space shrinks, a member passes these thresholds in order:
-//!
-//! | Available space | Consequence |
-//! |---|---|
-//! | 3 reserves | The log keeps no extra entries for members that catch up from a snapshot. |
-//! | 2 reserves | The history shrinks, and the log keeps fewer entries that no member lacks. |
-//! | 1 reserve | The alarm rejects writes that need space. |
-//! | [`growth_floor`](DiskMeasurement::growth_floor) | They are rejected even if the alarm is not yet active. |
-//! | [`delete_floor`](DiskMeasurement::delete_floor) | Only a trickle of deletes is accepted. |
-//! | [`change_floor`](DiskMeasurement::change_floor) | No key can be changed. |
-//! | [`pause_floor`](DiskMeasurement::pause_floor) | The member pauses. |
+//! | Write | Space that it must leave | With the default reserve |
+//! |---|---|---|
+//! | new data | the reserve | 1 GiB |
+//! | deletes | room for RocksDB's largest merge, above the pause floor | 576 MiB |
+//! | writes that keep an orchestrator running, and a trickle of deletes | a margin above the pause floor | 128 MiB |
+//! | anything else in the log | the pause floor | 64 MiB |
 
 use std::time::Duration;
 
@@ -22,14 +17,9 @@ use crate::limits::{
     MIN_HISTORY_BYTES,
 };
 
-/// Even on a full disk, deletes may write this fraction of the reserve for each measurement. That
-/// is enough to release locks, and slow enough for RocksDB to free the space again.
+/// Even without room for a merge, deletes may write this fraction of the reserve for each
+/// measurement. That is enough to release locks, and to delete large values.
 const TRICKLE_FRACTION: u64 = 4096;
-
-/// The removal of old versions leaves this multiple of RocksDB's backlog free. If it could use all of
-/// the space, RocksDB would stay behind, and spend its time on rewriting the same files instead of
-/// freeing space.
-const BACKLOG_WEIGHT: u64 = 4;
 
 /// The result of measuring a member's disk. All sizes are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,36 +28,21 @@ pub struct DiskMeasurement {
     pub available: u64,
     /// The space that new data must leave free.
     pub reserve: u64,
-    /// The space that the next compaction of RocksDB may need until it deletes its old files.
-    pub compaction_bytes: u64,
-    /// The part of that space that is needed only because RocksDB has fallen behind the writes.
-    pub compaction_backlog: u64,
-    /// The part of the disk that the history may use.
-    pub history_share: u64,
 }
-wire_report!(DiskMeasurement {
-    available,
-    reserve,
-    compaction_bytes,
-    compaction_backlog,
-    history_share
-});
+wire_report!(DiskMeasurement { available, reserve });
 
 /// How much space a member's disk has, compared with its reserve.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum DiskSpace {
-    /// The disk is nearly full. The log keeps little, and a learner is promoted only if a
-    /// new or restored cluster cannot form without it.
+    /// The reserve is not free.
     Low,
-    /// Data that is only kept for convenience is given up, so that the disk does not become low.
+    /// Less than half a reserve is free beyond the reserve, so garbage is removed eagerly.
     Short,
-    /// The usual limits apply. This is assumed until the disk has been measured.
+    /// There is enough space. This is assumed until the disk has been measured.
     #[default]
-    Limited,
-    /// The log may grow beyond its usual limits for a member that catches up from a snapshot.
     Ample,
 }
-wire_enum!(DiskSpace { 1 => Low, 2 => Short, 3 => Limited, 4 => Ample });
+wire_enum!(DiskSpace { 1 => Low, 2 => Short, 3 => Ample });
 
 impl DiskMeasurement {
     /// The time after which the disk should be measured again.
@@ -76,60 +51,47 @@ impl DiskMeasurement {
         if can_fill_quickly { LOW_DISK_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }
     }
 
-    /// How many bytes the removal of old versions may write until the next measurement. It leaves
-    /// room for the compaction that then frees their space.
-    pub fn collection_credit(&self) -> u64 {
-        if self.available < self.pause_floor() {
-            return 0;
-        }
-
-        // Removing large values writes very little, so even a trickle can free a lot of space.
-        let trickle = self.reserve.div_ceil(4 * TRICKLE_FRACTION);
-        let for_backlog = self.compaction_backlog.saturating_mul(BACKLOG_WEIGHT);
-        let for_compactions = self.compaction_bytes.saturating_add(for_backlog);
-        let floor = self.change_floor().saturating_add(for_compactions);
-        (self.available.saturating_sub(floor) / 4).max(trickle)
+    /// How many bytes deletes may write until the next measurement. This also applies to the removal
+    /// of old versions.
+    pub fn room_for_deletes(&self) -> u64 {
+        self.available.saturating_sub(self.pause_floor() + self.reserve / 2).max(self.trickle())
     }
 
-    /// Below this, a single entry or a new log segment could fill the disk.
+    fn trickle(&self) -> u64 {
+        self.reserve.div_ceil(TRICKLE_FRACTION).min(self.room_before_pause())
+    }
+
+    /// How many bytes can be written without coming close to a pause. A paused member cannot apply
+    /// the deletes that would free its space.
+    fn room_before_pause(&self) -> u64 {
+        self.available.saturating_sub(self.pause_floor() + self.margin())
+    }
+
+    /// Below this, a single flush could fill the disk.
     pub(crate) fn pause_floor(&self) -> u64 {
         (self.reserve / 4).min(MAX_PAUSE_FLOOR_BYTES)
     }
 
-    /// The space that no change of a key may use. Such a change must not make the member pause,
-    /// because a paused member cannot apply the compaction that would free its space.
-    pub(crate) fn change_floor(&self) -> u64 {
-        self.pause_floor() + self.reserve / 16
+    /// The distance that keeps two limits apart: 64 MiB with the default reserve.
+    pub(crate) fn margin(&self) -> u64 {
+        self.reserve / 16
     }
 
-    /// Deletes leave room for the records that remove the history again, and for the compaction that
-    /// finally frees the space.
-    pub(crate) fn delete_floor(&self) -> u64 {
-        (self.pause_floor() + self.reserve / 8).saturating_add(self.compaction_bytes)
-    }
-
-    /// The space that new data may not use. It is a little below the alarm threshold, because
-    /// writes would otherwise stop just short of raising the alarm.
-    pub(crate) fn growth_floor(&self) -> u64 {
-        self.alarm_threshold() - self.reserve / 8
-    }
-
-    /// Normally the reserve, but more if a large compaction would leave no room for deletes.
-    pub(crate) fn alarm_threshold(&self) -> u64 {
-        self.reserve.max(self.delete_floor().saturating_add(self.reserve / 4))
+    /// The space beyond the reserve, given the bytes that the expiry of all leases will need.
+    pub(crate) fn surplus(&self, leased: u64) -> u64 {
+        self.available.saturating_sub(self.reserve.saturating_add(leased))
     }
 
     /// Classifies the disk, given the `previous` result and the bytes that the expiry of all leases
     /// will need.
     pub(crate) fn space(&self, previous: DiskSpace, leased: u64) -> DiskSpace {
-        // Clearing the alarm takes more space, so that the next writes do not raise it again.
-        let margin = if previous == DiskSpace::Low { self.reserve / 4 } else { 0 };
+        // Recovering takes more space, so that the next write does not make the disk low again.
+        let needed = if previous == DiskSpace::Low { self.margin() } else { 0 };
 
-        match self.available.checked_sub(self.alarm_threshold().saturating_add(leased)) {
-            Some(above) if above >= self.reserve.saturating_mul(2) => DiskSpace::Ample,
-            Some(above) if above >= self.reserve => DiskSpace::Limited,
-            Some(above) if above >= margin => DiskSpace::Short,
-            _ => DiskSpace::Low,
+        match self.surplus(leased) {
+            surplus if surplus <= needed => DiskSpace::Low,
+            surplus if surplus < self.reserve / 2 => DiskSpace::Short,
+            _ => DiskSpace::Ample,
         }
     }
 }
@@ -139,50 +101,50 @@ impl DiskMeasurement {
 pub struct DiskReport {
     pub(crate) measurement: DiskMeasurement,
     pub(crate) space: DiskSpace,
-    pub(crate) is_paused: bool,
     /// The last entry in the member's log.
     pub(crate) last_index: Index,
     /// The counter of written bytes in the member's applied state.
     pub(crate) written: u64,
+    /// The bytes that the expiry of all leases in that state will need.
+    pub(crate) leased: u64,
 }
-wire_report!(DiskReport { measurement, space, is_paused, last_index, written });
+wire_report!(DiskReport { measurement, space, last_index, written, leased });
 
 impl DiskReport {
     /// The limit up to which the member has room. `written` is the receiver's own counter.
     pub(crate) fn limit(&self, written: u64) -> DiskLimit {
         let disk = self.measurement;
-        let until = |floor| self.written.saturating_add(disk.available).saturating_sub(floor);
 
-        // Small changes ignore the member's backlog, so that a lagging member cannot block them.
-        let newest = written.max(self.written);
-        let trickle = newest.saturating_add(disk.reserve / TRICKLE_FRACTION);
+        // New data may reach slightly into the reserve. Otherwise, writes would stop just before
+        // the disk counts as low, and nothing would say why.
+        let for_growth = disk.available.saturating_sub(disk.reserve - disk.margin());
 
-        // Below the pause floor, it is too late to protect the member, so the others carry on.
-        let essential = match disk.available < disk.pause_floor() {
-            true => u64::MAX,
-            false => newest.saturating_add(disk.available.saturating_sub(disk.change_floor())),
-        };
-        let deletes = match self.is_paused {
-            true => u64::MAX,
-            false => until(disk.delete_floor()).max(trickle.min(essential)),
-        };
-        DiskLimit { growth: until(disk.growth_floor()), deletes, essential }
+        // The member still has to write what it has not applied. Small changes ignore this backlog,
+        // so that they are not rejected just because a member lags.
+        let after_backlog = |room: u64| self.written.saturating_add(room);
+        let from_now = |room: u64| written.max(self.written).saturating_add(room);
+        DiskLimit {
+            growth: after_backlog(for_growth),
+            deletes: after_backlog(disk.room_for_deletes()).max(from_now(disk.trickle())),
+            essential: from_now(disk.room_before_pause()),
+        }
     }
 
-    /// Returns the disk space that the member can spare for the history.
+    /// Returns the disk space that the member can spare for the history. The history may be half as
+    /// large as the space that it leaves free beyond the reserve. The other half is for the versions
+    /// that have left the history, but are still in RocksDB's files.
     pub(crate) fn share(&self) -> DiskShare {
-        let DiskMeasurement { reserve, history_share, .. } = self.measurement;
+        let disk = self.measurement;
         let pressure = match self.space {
             DiskSpace::Low => DiskPressure::Low,
             DiskSpace::Short => DiskPressure::Short,
-            DiskSpace::Limited | DiskSpace::Ample => DiskPressure::None,
+            DiskSpace::Ample => DiskPressure::None,
         };
 
-        // Round down to a power of two, because some file systems report a size that changes all
-        // the time.
-        let rounded = history_share.checked_ilog2().map_or(0, |exponent| 1 << exponent);
-        let least = MIN_HISTORY_BYTES.min(reserve / 4);
-        let bytes = if pressure == DiskPressure::None { least.max(rounded) } else { least };
+        // Round down to a power of two, because every change of the share takes a log entry.
+        let surplus = if self.space == DiskSpace::Low { 0 } else { disk.surplus(self.leased) };
+        let rounded = (surplus / 2).checked_ilog2().map_or(0, |exponent| 1 << exponent);
+        let bytes = rounded.max(MIN_HISTORY_BYTES.min(disk.reserve / 4));
         DiskShare { bytes: (bytes < MAX_AUTO_HISTORY_BYTES).then_some(bytes), pressure }
     }
 }
@@ -192,33 +154,33 @@ mod tests {
     use super::DiskSpace::*;
     use super::*;
 
-    #[test]
-    fn the_alarm_has_two_thresholds_and_leaves_room_for_leases() {
-        let check = |available, previous, leased, expected| {
-            let disk = DiskMeasurement { available, reserve: 100, ..DiskMeasurement::default() };
-            assert_eq!(disk.space(previous, leased), expected, "{available}");
-        };
-        check(100, Short, 0, Short);
-        check(99, Short, 0, Low);
-        check(124, Low, 0, Low);
-        check(125, Low, 0, Short);
-        check(200, Low, 0, Limited);
-        check(300, Low, 0, Ample);
-        check(300, Ample, 201, Low);
+    const MIB: u64 = 1 << 20;
+
+    fn with_free(mebibytes: u64) -> DiskMeasurement {
+        DiskMeasurement { available: mebibytes * MIB, reserve: 1024 * MIB }
     }
 
     #[test]
-    fn small_changes_stop_before_they_would_make_a_member_pause() {
-        const MIB: u64 = 1 << 20;
-        let room = |available| {
-            let measurement =
-                DiskMeasurement { available, reserve: 32 * MIB, ..Default::default() };
-            let limit = DiskReport { measurement, ..DiskReport::default() }.limit(0);
-            (limit.deletes, limit.essential)
+    fn a_disk_is_low_unless_the_reserve_and_the_space_for_leases_are_free() {
+        let check = |free, previous, leased, expected| {
+            assert_eq!(with_free(free).space(previous, leased * MIB), expected, "{free}");
         };
-        assert_eq!(room(13 * MIB), (MIB, 3 * MIB));
-        assert_eq!(room(11 * MIB), (8192, MIB));
-        assert_eq!(room(9 * MIB), (0, 0));
-        assert_eq!(room(MIB), (8192, u64::MAX), "another program has filled the disk");
+        check(1025, Short, 0, Short);
+        check(1024, Short, 0, Low);
+        check(1088, Low, 0, Low);
+        check(1089, Low, 0, Short);
+        check(1536, Low, 0, Ample);
+        check(1536, Ample, 512, Low);
+    }
+
+    #[test]
+    fn deletes_leave_room_for_a_merge_and_no_write_causes_a_pause() {
+        let room = |free| {
+            let limit = DiskReport { measurement: with_free(free), ..Default::default() }.limit(0);
+            (limit.growth, limit.deletes, limit.essential)
+        };
+        assert_eq!(room(1024), (64 * MIB, 448 * MIB, 896 * MIB));
+        assert_eq!(room(576), (0, MIB / 4, 448 * MIB));
+        assert_eq!(room(128), (0, 0, 0));
     }
 }

@@ -61,7 +61,8 @@ impl OwnDisk {
                 available,
                 reserve,
                 reserved_for_leases = self.usage.leased,
-                "disk space is low: the cluster rejects writes that need space until some is freed"
+                "disk space is low; the cluster rejects new data unless a quorum of other voters \
+                 has room for it"
             ),
             (true, false) => tracing::info!(available, reserve, "disk space is sufficient again"),
             _ => {}
@@ -118,11 +119,6 @@ impl OwnDisk {
         self.space == DiskSpace::Low
     }
 
-    /// Whether the disk is so full that this member is about to pause.
-    pub(crate) fn is_critical(&self) -> bool {
-        self.measurement.is_some_and(|disk| disk.available < disk.change_floor())
-    }
-
     /// For how long this member has been paused; `None` if it is not paused.
     pub(crate) fn pause(&self, now: Duration) -> Option<Duration> {
         self.paused_since.map(|since| now.saturating_sub(since))
@@ -133,19 +129,14 @@ impl OwnDisk {
         self.measurement.is_none_or(|disk| disk.available > 0)
     }
 
-    /// While the disk is low: the most bytes that the log should hold for any one purpose.
-    pub(crate) fn low_log_bytes(&self) -> Option<u64> {
-        let disk = self.measurement?;
-        self.is_low().then(|| disk.pause_floor() / 2)
+    /// The most bytes that the log may keep for other members. It may be as large as the space
+    /// that it leaves free beyond the reserve.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.measurement.map_or(u64::MAX, |disk| disk.surplus(self.usage.leased).max(disk.margin()))
     }
 
     /// See [`DiskOutlook::spare_bytes`](super::DiskOutlook::spare_bytes).
     pub(crate) fn spare_bytes(&self) -> u64 {
-        let Some(disk) = self.measurement else { return 0 };
-        if self.is_low() {
-            return disk.available.saturating_sub(disk.pause_floor());
-        }
-        // Clients keep writing in the meantime, so they get the other half.
-        disk.available.saturating_sub(disk.alarm_threshold().saturating_add(self.usage.leased)) / 2
+        self.measurement.map_or(0, |disk| disk.available.saturating_sub(disk.pause_floor()))
     }
 }

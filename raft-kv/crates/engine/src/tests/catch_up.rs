@@ -59,13 +59,13 @@ impl SlowTransfer {
 }
 
 #[test]
-fn the_log_is_kept_for_a_snapshot_transfer_until_disk_space_is_limited() {
+fn the_log_is_kept_for_a_snapshot_transfer_until_it_would_use_the_reserve() {
     let mut transfer = SlowTransfer::new();
     transfer.write(150);
     assert!(transfer.keeps_log());
     assert_eq!(transfer.problem(), None);
 
-    transfer.input(measured(2 << 30, 1 << 30));
+    transfer.input(measured(1001, 1000));
     assert!(!transfer.keeps_log());
     assert_eq!(transfer.problem(), Some(CatchUpProblem::LogDiscarded));
 }
@@ -81,12 +81,25 @@ fn the_leader_has_time_to_free_space_between_two_snapshots() {
 
     transfer.input(EngineInput::CheckpointMade(transfer.engine().applied.clone()));
     transfer.write(150);
-    transfer.input(measured(2 << 30, 1 << 30));
+    transfer.input(measured(1001, 1000));
     assert!(!transfer.keeps_log());
     transfer.input(EngineInput::SnapshotSent { to: transfer.receiver, ok: false });
 
     assert!(!may_make_checkpoint(&mut transfer, Duration::from_secs(5)));
     assert!(may_make_checkpoint(&mut transfer, Duration::from_secs(10)));
+}
+
+#[test]
+fn a_member_without_room_for_its_snapshot_sends_clients_elsewhere() {
+    let (mut cluster, leader, follower) = three_voters();
+    cluster.process(follower, vec![EngineInput::NoRoomForSnapshot]);
+    for request in [put("k", 1), NodeRequest::Barrier] {
+        assert_eq!(cluster.ask(follower, request), Err(Error::NotDone(NotDone::DiskFull)));
+    }
+
+    cluster.ask(leader, put("k", 1)).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    cluster.ask(follower, put("k", 1)).unwrap();
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
 
     // Opened once, not moved yet.
     check_cut(
-        |_, received| drop(DatabaseSetup::new(small()).open(received).unwrap()),
+        |_, received| drop(DatabaseSetup::new(small()).open(received, Merges::Automatic).unwrap()),
         expect("old", "1"),
     );
 

@@ -581,19 +581,6 @@ async fn a_failure_is_noticed_at_once_and_later() {
 }
 
 #[test]
-fn a_compaction_needs_room_for_the_files_of_its_table() {
-    let (_dir, state) = new_state();
-    let noise = (0..1_u64 << 18).flat_map(|at| (2 * at + 1).wrapping_pow(15).to_le_bytes());
-    let write = (Table::Live, Bytes::from("key"), Some(Bytes::from_iter(noise)));
-    state.write(StateBatch { writes: vec![write] }).unwrap();
-    state.flush().unwrap();
-
-    let estimates = state.compaction_space().unwrap();
-    assert_eq!(estimates[Table::Live as usize].bytes, 2 << 20);
-    assert_eq!(estimates[Table::Past as usize].bytes, 0);
-}
-
-#[test]
 #[ignore = "slow"]
 fn the_manifest_does_not_grow_with_the_number_of_flushes() {
     let (_dir, state) = new_state();

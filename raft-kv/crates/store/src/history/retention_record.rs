@@ -11,10 +11,10 @@ use crate::tables::{StateView, Table};
 /// How much disk space the voters can spare for the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskShare {
-    /// The limit on the history in bytes, unless an operator has chosen its size. `None` if all
-    /// disks are large enough.
+    /// The limit on the history in bytes, unless an operator has chosen its size. `None` if the
+    /// disks have enough space.
     pub bytes: Option<u64>,
-    /// The state of the fullest disk.
+    /// The state of the fullest disk in the quorum that has the most space.
     pub pressure: DiskPressure,
 }
 wire_struct!(DiskShare { bytes, pressure });

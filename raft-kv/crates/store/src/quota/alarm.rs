@@ -2,7 +2,7 @@
 //!
 //! While space is low, commands that need space are rejected, and those that free space are
 //! accepted. Space is low while an operator has activated the `NOSPACE` alarm, as in etcd, or while
-//! the disk of a voter is nearly full. The leader activates and deactivates the alarms for disks
+//! too few voters have room on their disks. The leader activates and deactivates the alarms for disks
 //! automatically. The two alarms are independent.
 //!
 //! While a member's state is corrupt, commands and linearizable reads of keys are rejected. Alarms

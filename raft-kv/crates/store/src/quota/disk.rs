@@ -1,4 +1,4 @@
-//! Rejects commands for which the disk of a voter has no room.
+//! Rejects commands for which no quorum of the voters has room on its disks.
 //!
 //! The state machine must be deterministic, so it cannot look at a disk. The leader, in turn, does
 //! not know how much a short command such as a delete will write. They cooperate through
@@ -7,7 +7,7 @@
 //! 1. The state counts the bytes that all changes of keys have ever written.
 //! 2. Each member reports its value of that counter together with its free space. Their sum is the
 //!    value up to which the member has room, no matter how many entries it still has to apply.
-//! 3. The leader puts the lowest of these values into each entry, as its [`DiskLimit`].
+//! 3. The leader puts the highest value that a quorum reaches into each entry, as its [`DiskLimit`].
 //! 4. Every member rejects a command that would take the counter beyond the limit of its entry.
 
 use raft_kv_types::error::Rejection;

@@ -3,7 +3,7 @@
 
 use raft_kv_types::wire_struct;
 
-/// The values of [`DiskUsage::written`] up to which all voters have room. By default, there is no
+/// The values of [`DiskUsage::written`] up to which a quorum has room. By default, there is no
 /// limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskLimit {
@@ -20,18 +20,6 @@ wire_struct!(DiskLimit { growth, deletes, essential });
 impl Default for DiskLimit {
     fn default() -> Self {
         Self { growth: u64::MAX, deletes: u64::MAX, essential: u64::MAX }
-    }
-}
-
-impl DiskLimit {
-    /// Returns the highest limit that satisfies both limits.
-    #[must_use]
-    pub fn min(self, other: Self) -> Self {
-        Self {
-            growth: self.growth.min(other.growth),
-            deletes: self.deletes.min(other.deletes),
-            essential: self.essential.min(other.essential),
-        }
     }
 }
 

@@ -21,6 +21,7 @@ use test_kit::{LIMIT, Process, Signal, await_voters, free_addr, string_field};
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::limits::{CgroupLimit, LimitedResource};
+use crate::machine::Machine;
 use crate::network::{ETCD_PORT, Network, PORT};
 
 /// The environment variable with a join token.
@@ -128,8 +129,8 @@ pub struct Cluster {
 pub struct DedicatedResources {
     /// A disk, whose power can be cut.
     pub disks: bool,
-    /// The size of that disk in bytes, or `None` for the default size.
-    pub disk_bytes: Option<u64>,
+    /// The seed from which each member's [`Machine`] is drawn, or `None` for equal machines.
+    pub machine_seed: Option<u64>,
     /// A network namespace, so that traffic can be blocked in each direction separately. The
     /// process must have called [`network::enter`](crate::network::enter).
     pub network: bool,
@@ -141,14 +142,25 @@ pub struct DedicatedResources {
 
 impl DedicatedResources {
     /// Members share everything.
-    pub const NONE: Self =
-        Self { disks: false, disk_bytes: None, network: false, other_build: false, clocks: false };
+    pub const NONE: Self = Self {
+        disks: false,
+        machine_seed: None,
+        network: false,
+        other_build: false,
+        clocks: false,
+    };
     /// One disk for each member.
     pub const DISKS: Self = Self { disks: true, ..Self::NONE };
     /// One network namespace for each member.
     pub const NETWORK: Self = Self { network: true, ..Self::NONE };
     /// One clock for each member.
     pub const CLOCKS: Self = Self { clocks: true, ..Self::NONE };
+
+    /// Gives each member a machine that is drawn from `seed`, with its own disk and network.
+    #[must_use]
+    pub fn on_unequal_machines(self, seed: u64) -> Self {
+        Self { machine_seed: Some(seed), disks: true, network: true, ..self }
+    }
 }
 
 impl Cluster {
@@ -484,7 +496,8 @@ impl Cluster {
         let etcd_addr = if self.etcd { address(ETCD_PORT)? } else { "off".to_owned() };
 
         let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
-        let disk_bytes = self.resources.disk_bytes.unwrap_or(crate::disk::USUAL_BYTES);
+        let machine = self.machine(index);
+        let disk_bytes = machine.map_or(crate::disk::USUAL_BYTES, |machine| machine.volume_bytes);
         let create_disk = || Disk::new(&file(".ext4"), &file("-disk"), disk_bytes);
         let disk = self.resources.disks.then(create_disk).transpose()?;
         let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
@@ -499,8 +512,18 @@ impl Cluster {
             clock,
             ..Member::default()
         });
+        if let Some(machine) = machine {
+            eprintln!("jepsen: {} has {machine}", self.members[index].name);
+            self.disk(index)?.set_other_files(machine.free_bytes)?;
+            self.network()?.limit_link(index, machine.link_bits_per_second)?;
+        }
         self.start_new(index, options, token)?;
         Ok(index)
+    }
+
+    /// The machine of a member, unless all machines are equal.
+    pub fn machine(&self, index: usize) -> Option<Machine> {
+        self.resources.machine_seed.map(|seed| Machine::draw(seed, index))
     }
 
     /// Starts a member that has no data yet. It creates a cluster, or joins one with `--join` in
@@ -523,6 +546,11 @@ impl Cluster {
     }
 
     fn launch(&mut self, index: usize, mut command: Command) -> Result<(), String> {
+        // The fleet's manager has no such option.
+        if let Some(machine) = self.machine(index).filter(|_| self.manager.is_none()) {
+            command.arg(format!("--memory={}", machine.memory_bytes));
+        }
+
         let member = &mut self.members[index];
         if member.is_running() {
             return Err(format!("{} is already running", member.name));

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use test_kit::wait_for;
 
 /// The usual size of a member's disk. The file is sparse.
-pub const USUAL_BYTES: u64 = 2 * 1024 * 1024 * 1024;
+pub const USUAL_BYTES: u64 = raft_kv::limits::MIN_VOLUME_BYTES;
 /// Calls the ioctl `FS_IOC_SHUTDOWN`. Perl is installed on every Debian; Rust would need `unsafe`.
 const SHUTDOWN: &str = r#"open(my $f, "<", $ARGV[0]) or die "$!\n"; my $how = pack("L", $ARGV[1]); ioctl($f, 0x8004587d, $how) or die "$!\n";"#;
 /// The flag of `FS_IOC_SHUTDOWN` that flushes pending writes first.
@@ -119,20 +119,30 @@ impl Disk {
         Ok(())
     }
 
-    /// Allocates the free space except for this many `bytes`.
+    /// Sets the size of the files that belong to other programs, so that they leave this many bytes
+    /// `free`. With `None`, or if less is free even without them, they take no space.
     ///
     /// # Errors
-    /// The disk does not have more free space than that.
-    pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
-        let allocate = || -> std::io::Result<()> {
+    /// The file system rejected the request.
+    pub fn set_other_files(&self, free: Option<u64>) -> Result<(), String> {
+        let path = self.mount.join("other-files");
+        let resize = || -> std::io::Result<()> {
+            let file = fs::File::options().create(true).append(true).open(&path)?;
             let stats = rustix::fs::statvfs(&self.mount)?;
-            let excess = (stats.f_bavail * stats.f_frsize).saturating_sub(bytes);
-            Ok(fallocate(fs::File::create(self.filler())?, FallocateFlags::empty(), 0, excess)?)
+            let without_them = stats.f_bavail * stats.f_frsize + file.metadata()?.len();
+            let bytes = without_them.saturating_sub(free.unwrap_or(u64::MAX));
+
+            if bytes > 0 {
+                fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+            }
+            file.set_len(bytes)?;
+            // The files must survive a power cut.
+            file.sync_all()
         };
-        allocate().map_err(|error| format!("{}: {error}", self.filler().display()))
+        resize().map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Frees the space that [`fill`](Self::fill) or [`leave_free`](Self::leave_free) allocated.
+    /// Frees the space that [`fill`](Self::fill) allocated.
     ///
     /// # Errors
     /// The file system rejected the request.

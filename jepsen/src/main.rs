@@ -9,7 +9,7 @@ use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use raft_kv_jepsen::checker::{self, Verdict};
 use raft_kv_jepsen::fleet_programs::{FleetProgram, GoPrograms};
-use raft_kv_jepsen::run::{Options, run, until_signal};
+use raft_kv_jepsen::run::{Machines, Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
 use raft_kv_jepsen::{export, history, memory, nemesis, network, report, small_disks};
@@ -35,7 +35,7 @@ struct Args {
     /// With --check: also write the history into this directory for Elle and Knossos
     #[arg(long, value_name = "DIR", requires = "check")]
     export: Option<PathBuf>,
-    /// A named test suite: sets the members, seconds, faults and workloads
+    /// A named test suite: sets the members, machines, seconds, faults and workloads
     #[arg(long, value_name = "NAME")]
     suite: Option<String>,
     /// Run nothing; list the test suites
@@ -47,6 +47,9 @@ struct Args {
     /// Number of members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
+    /// The machines of the members; a suite uses unequal machines by default
+    #[arg(long, default_value = "equal")]
+    machines: Machines,
     /// Faults, separated by commas; `all` (except the disk damage faults bit-flip and old-image) or
     /// `none`
     #[arg(long, default_value = "all")]
@@ -131,9 +134,10 @@ fn run_command_line() -> Result<bool, String> {
         return Ok(conclude(&result, &dir, args.dir.is_some()));
     }
     if args.suite.as_deref() == Some(small_disks::NAME) {
-        network::enter(false)?;
+        network::enter(true)?;
         let binary = args.bin.unwrap_or_default();
-        let result = runtime().block_on(until_signal(small_disks::run(&binary, &dir)));
+        let result = runtime().block_on(until_signal(small_disks::run(&binary, &dir, seed)));
+        println!("jepsen: seed {seed}");
         return Ok(conclude(&result, &dir, args.dir.is_some()));
     }
 
@@ -144,7 +148,8 @@ fn run_command_line() -> Result<bool, String> {
         // No module can be downloaded inside the network namespace.
         GoPrograms::build()?;
     }
-    let network = faults.iter().any(|fault| fault.needs.network);
+    let network =
+        args.machines == Machines::Unequal || faults.iter().any(|fault| fault.needs.network);
     if network || faults.iter().any(|fault| fault.needs.disks) {
         network::enter(network)?;
     }
@@ -158,6 +163,7 @@ fn run_command_line() -> Result<bool, String> {
         other_binary: args.other_bin,
         dir: dir.clone(),
         nodes: usize::from(args.nodes),
+        machines: args.machines,
         duration: Duration::from_secs(args.seconds),
         faults,
         workloads: workload::complete(workloads),
@@ -209,7 +215,7 @@ fn write_report(
     let title = report::ReportTitle {
         command: format!(
             "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} \
-             --clients {} --think {}{}",
+             --clients {} --think {}{}{}",
             options.binary.display(),
             options.seed,
             options.nodes,
@@ -217,6 +223,7 @@ fn write_report(
             args.join(","),
             options.clients,
             options.think.as_millis(),
+            if options.machines == Machines::Unequal { " --machines unequal" } else { "" },
             if options.canary { " --canary" } else { "" },
         ),
         failed: result.as_ref().err().cloned(),

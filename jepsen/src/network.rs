@@ -51,8 +51,8 @@ pub fn enter(network: bool) -> Result<(), String> {
 
 fn unsupported(why: &str) -> String {
     format!(
-        "{why}; network faults need root permissions, namespaces and iproute2; exclude them with \
-         --nemesis"
+        "{why}; network faults and unequal machines need root permissions, namespaces and \
+         iproute2; avoid them with --nemesis and --machines"
     )
 }
 
@@ -130,6 +130,19 @@ impl Network {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.name(member))).arg("--").arg(program);
         command
+    }
+
+    /// Limits the speed at which `member` receives to this many bits per second, or removes the limit.
+    /// Unlike a link condition, this also applies to clients, and no fault changes it.
+    ///
+    /// # Errors
+    /// The kernel rejected the change.
+    pub fn limit_link(&self, member: usize, bits_per_second: Option<u64>) -> Result<(), String> {
+        let queue = match bits_per_second {
+            Some(rate) => format!("tbf rate {rate} burst 128kb latency 50ms"),
+            None => "noqueue".to_owned(),
+        };
+        run("tc", &format!("qdisc replace dev wire{member} root {queue}"))
     }
 
     /// Drops everything that `from` sends to `to` from now on.
@@ -274,10 +287,15 @@ impl Drop for Network {
 }
 
 fn ip(args: &str) -> Result<(), String> {
-    let ended = Command::new("ip").args(args.split_whitespace()).stdin(Stdio::null()).output();
-    let output = ended.map_err(|error| unsupported(&format!("ip: {error}")))?;
+    run("ip", args)
+}
+
+fn run(program: &str, args: &str) -> Result<(), String> {
+    let ended = Command::new(program).args(args.split_whitespace()).stdin(Stdio::null()).output();
+    let output = ended.map_err(|error| unsupported(&format!("{program}: {error}")))?;
     if output.status.success() {
         return Ok(());
     }
-    Err(unsupported(&format!("ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    let why = String::from_utf8_lossy(&output.stderr);
+    Err(unsupported(&format!("{program} {args}: {}", why.trim())))
 }

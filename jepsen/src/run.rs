@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, DedicatedResources, MemberDirectory, MemberProgram
 use crate::history::Recorder;
 use crate::nemesis::{Fault, FaultContext, Impact, Schedule, ScheduledFault};
 use crate::workload::{RunSize, RunState, RunningClients, Workload, fleet, probe};
-use crate::{coverage, progress};
+use crate::{coverage, data_dirs, progress};
 
 /// Time without faults before the first one and after each.
 const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(1500);
@@ -24,6 +24,15 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_OPERATIONS: u64 = 3;
 /// Polling interval while waiting for these operations.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The machines on which the members run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Machines {
+    /// All members have the same resources
+    Equal,
+    /// Each member's volume, free space, memory and link are drawn from the seed; needs root
+    Unequal,
+}
 
 /// What to run.
 #[derive(Clone, Debug)]
@@ -36,6 +45,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// Number of members.
     pub nodes: usize,
+    /// Their machines.
+    pub machines: Machines,
     /// Minimum duration of the faults. Every fault occurs once, however long that takes.
     pub duration: Duration,
     /// The faults to inject.
@@ -74,12 +85,16 @@ impl Options {
 /// The run could not be completed: a member did not start, exited unexpectedly, or did not recover.
 pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let nodes = options.dir.join("nodes");
-    let resources = DedicatedResources {
-        disk_bytes: None,
+    let for_faults = DedicatedResources {
+        machine_seed: None,
         disks: options.faults.iter().any(|fault| fault.needs.disks),
         network: options.faults.iter().any(|fault| fault.needs.network),
         other_build: options.other_binary.is_some(),
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
+    };
+    let resources = match options.machines {
+        Machines::Equal => for_faults,
+        Machines::Unequal => for_faults.on_unequal_machines(options.seed),
     };
 
     let program = options.member_program()?;
@@ -110,6 +125,7 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let history = state.recorder.events();
     let mut verdicts = checker::all(&history, options.canary);
     verdicts.push(coverage::check(&history, &plan(options)));
+    verdicts.push(data_dirs::check(&cluster)?);
     Ok(verdicts)
 }
 

@@ -4,7 +4,7 @@
 
 use crate::{memory, small_disks};
 
-/// The suites that follow their own script, and therefore have no options.
+/// The suites that follow their own script, and therefore have no options other than the seed.
 const SCRIPTED: [&str; 2] = [memory::NAME, small_disks::NAME];
 
 /// A named test suite. Its fields are values of command line options.
@@ -111,7 +111,7 @@ impl std::fmt::Display for Suite {
 }
 
 /// Appends the options that `--suite NAME` stands for to a command line. An explicit `--seconds`
-/// overrides the suite's.
+/// or `--machines` overrides the suite's.
 ///
 /// # Errors
 /// The suite does not exist. The error lists the existing ones.
@@ -132,10 +132,11 @@ pub fn expand(mut args: Vec<String>) -> Result<Vec<String>, String> {
         return Err(format!("unknown suite {name:?}; available: {}", suite_names.join(", ")));
     };
 
-    let seconds = option_value("--seconds").is_none().then_some(["--seconds", SECONDS]);
+    let mut defaults = vec![["--seconds", SECONDS], ["--machines", "unequal"]];
+    defaults.retain(|[option, _]| option_value(option).is_none());
     let rest =
         [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
-    args.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
+    args.extend(rest.into_iter().chain(defaults).flatten().map(str::to_owned));
     Ok(args)
 }
 
@@ -174,11 +175,11 @@ mod tests {
         let rest = format!("--nodes 3 --nemesis {} --workload {}", suite.nemesis, suite.workload);
         assert_eq!(
             spelled("jepsen --suite trust").unwrap(),
-            format!("jepsen --suite trust {rest} --seconds 50")
+            format!("jepsen --suite trust {rest} --seconds 50 --machines unequal")
         );
         assert_eq!(
             spelled("jepsen --suite=trust --seconds 9").unwrap(),
-            format!("jepsen --suite=trust --seconds 9 {rest}")
+            format!("jepsen --suite=trust --seconds 9 {rest} --machines unequal")
         );
         assert!(spelled("jepsen --suite thrust").unwrap_err().contains("crashes, disks"));
     }

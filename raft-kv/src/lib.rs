@@ -91,7 +91,7 @@ pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
 pub use raft_kv_pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
-pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+pub use raft_kv_types::error::{Error, NotDone, Rejection, Stopped, Unknown};
 pub use raft_kv_types::{
     ClusterId, Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange,
     KeyValue, Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse,

@@ -86,7 +86,7 @@ impl StateCopies {
         let created = tokio::task::spawn_blocking(move || make(dir, &state, cluster, member)).await;
         let mut copy = created
             .expect("making a checkpoint does not panic")
-            .map_err(|failed| Error::Stopped(failed.to_string()))?;
+            .map_err(|failed| Error::Stopped(failed.into()))?;
 
         if keys {
             copy.add_keys(&all_keys(before, of.keyring.sealing_keys()));
@@ -265,7 +265,7 @@ impl StateCopy {
         }
 
         let (dir, current) =
-            self.state.data_files().map_err(|failed| Error::Stopped(failed.to_string()))?;
+            self.state.data_files().map_err(|failed| Error::Stopped(failed.into()))?;
         let current = BTreeSet::from_iter(current);
         let files = self.files.iter().map(|(name, bytes)| (dir.join(name), bytes));
         let replaced = files.filter(|(path, _)| is_data_file(path) && !current.contains(path));

@@ -139,7 +139,7 @@ impl Ca {
     ) -> Result<T, Error> {
         // Blocking is acceptable here, because the file is small and rarely changes.
         change(&self.member.keystore).map_err(|failed| {
-            let error = Error::Stopped(failed.to_string());
+            let error = Error::Stopped(failed.into());
             self.member.runtime.fail(error.clone());
             error
         })

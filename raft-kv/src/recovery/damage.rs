@@ -197,7 +197,7 @@ pub(crate) async fn guard(member: Arc<MemberContext>, dir: PathBuf) {
             "the data on this disk is damaged; stopping this member"
         );
         record_damage(&dir, &damage);
-        member.runtime.fail(Error::Stopped(damage.to_string()));
+        member.runtime.fail(Error::Stopped(damage.into()));
     }
 }
 

@@ -373,7 +373,7 @@ impl NodeRuntime {
                     Ok(None)
                 }
             })
-            .map_err(|failed| Error::Stopped(failed.to_string()))?
+            .map_err(|failed| Error::Stopped(failed.into()))?
             .ok_or(Error::NotDone(NotDone::NoState))
     }
 
@@ -393,7 +393,7 @@ impl NodeRuntime {
 
         match result {
             Some(Ok(result)) => result.ok_or(Error::NotDone(NotDone::NoState)),
-            Some(Err(failed)) => Err(Error::Stopped(failed.to_string())),
+            Some(Err(failed)) => Err(Error::Stopped(failed.into())),
             None => Ok(None),
         }
     }

@@ -25,9 +25,8 @@ impl PeerRuntime {
     /// [`Error::Stopped`] if the system has run out of file descriptors or memory.
     pub fn start() -> Result<Self, Error> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| {
-            Error::Stopped(format!(
-                "failed to start: {error}; free some file descriptors or memory"
-            ))
+            let why = format!("failed to start: {error}; free some file descriptors or memory");
+            Error::Stopped(why.into())
         })?;
 
         let handle = runtime.handle().clone();

@@ -190,7 +190,7 @@ impl RaftThread {
         if let Some(stale) = effects.stale_directory {
             // A member with outdated data must not send anything that the engine has just produced.
             self.stale.get_or_init(|| stale);
-            return Err(Error::Stopped(stale.to_string()));
+            return Err(Error::Stopped(stale.to_string().into()));
         }
         self.carry_out(effects)
     }

@@ -105,5 +105,5 @@ pub(super) fn drain<T>(inbox: &Receiver<T>, until: Instant, limit: usize) -> Opt
 
 /// A storage failure, as clients see it.
 pub(super) fn stopped(failed: &StorageFailure) -> Error {
-    Error::Stopped(failed.to_string())
+    Error::Stopped(failed.clone().into())
 }

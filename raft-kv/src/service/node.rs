@@ -121,7 +121,7 @@ impl Node {
             damage::record_damage(self.dir.path(), &damage);
             // RocksDB does not report the details of background errors, so report the damage that
             // was found.
-            return Error::Stopped(damage.to_string());
+            return Error::Stopped(damage.into());
         }
 
         error.unwrap_or(Error::Stopped("the node has ended".into()))

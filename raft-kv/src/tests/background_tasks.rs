@@ -14,7 +14,7 @@ use crate::orchestration::AlertKind;
 use crate::orchestration::leader_tasks::start_leader_tasks;
 use crate::orchestration::session::SessionSettings;
 use crate::serving::{BackgroundTasks, NextRound, TaskError};
-use crate::{Error, Node, Rejection};
+use crate::{Error, Node, Rejection, Stopped};
 
 /// Starts a task that hangs until it is notified.
 fn hang(tasks: &mut BackgroundTasks, name: &'static str) -> Arc<Notify> {
@@ -107,7 +107,10 @@ async fn a_task_that_panics_stops_its_member() {
     let mut tasks = node.local().background_tasks();
     tasks.repeat("buggy", (), |()| panic!("a bug"));
     let error = node.stopped().await;
-    assert!(matches!(&error, Error::Stopped(why) if why.contains("buggy")), "{error}");
+    assert!(
+        matches!(&error, Error::Stopped(Stopped { why, .. }) if why.contains("buggy")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -118,7 +121,10 @@ async fn a_panic_in_the_connections_stops_the_member() {
     let others = node.service().member.others.upgrade().unwrap();
     others.endpoint.start_task("buggy", async { panic!("a bug") });
     let error = node.stopped().await;
-    assert!(matches!(&error, Error::Stopped(why) if why.contains("member-connections")), "{error}");
+    assert!(
+        matches!(&error, Error::Stopped(Stopped { why, .. }) if why.contains("member-connections")),
+        "{error}"
+    );
 }
 
 #[tokio::test]

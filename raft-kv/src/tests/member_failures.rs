@@ -10,7 +10,7 @@ use super::support::{
 };
 use crate::cluster::MemberRole;
 use crate::config::Overrides;
-use crate::{Error, Node, Role};
+use crate::{Error, Node, Role, Stopped};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_member_stops_with_a_reason() {
@@ -27,7 +27,9 @@ async fn a_removed_member_stops_with_a_reason() {
     let (_, members) = nodes[1].client().remove_member(gone.id(), true).await.unwrap();
     assert_eq!(members.len(), 2);
 
-    let Error::Stopped(why) = gone.stopped().await else { panic!("the member stops") };
+    let Error::Stopped(Stopped { why, .. }) = gone.stopped().await else {
+        panic!("the member stops")
+    };
     assert!(why.contains("removed"), "{why}");
     assert!(gone.shutdown().await.is_err());
 
@@ -37,7 +39,7 @@ async fn a_removed_member_stops_with_a_reason() {
     match Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await {
         Err(_) => {}
         Ok(back) => {
-            let Error::Stopped(why) = back.stopped().await else {
+            let Error::Stopped(Stopped { why, .. }) = back.stopped().await else {
                 panic!("the member stops again")
             };
             assert!(why.contains("removed"), "{why}");

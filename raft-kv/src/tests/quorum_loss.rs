@@ -18,7 +18,7 @@ use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss};
 use crate::{
     Client, Credentials, Error, KeyRange, Node, NotDone, RangeRequest, Rejection, Revision, Role,
-    WatchBatch, WatchRequest,
+    Stopped, WatchBatch, WatchRequest,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -165,7 +165,10 @@ async fn one_survivor_recovers_the_cluster() {
     let error = tokio::time::timeout(TIMEOUT, alone.stopped())
         .await
         .expect("the member learns of the new epoch");
-    assert!(matches!(&error, Error::Stopped(why) if why.contains("join again")), "{error}");
+    assert!(
+        matches!(&error, Error::Stopped(Stopped { why, .. }) if why.contains("join again")),
+        "{error}"
+    );
     let _ = alone.shutdown().await;
 
     // With empty directories, the old members can join again, even with the previous token.
@@ -197,7 +200,10 @@ async fn a_member_that_still_runs_stops_after_a_recovery() {
     let error = tokio::time::timeout(test_kit::LIMIT, running.stopped())
         .await
         .expect("it learns of the new epoch");
-    assert!(matches!(&error, Error::Stopped(why) if why.contains("join again")), "{error}");
+    assert!(
+        matches!(&error, Error::Stopped(Stopped { why, .. }) if why.contains("join again")),
+        "{error}"
+    );
     end([running, survivor]).await;
 }
 

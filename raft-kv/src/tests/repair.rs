@@ -273,7 +273,7 @@ async fn noticed(member: &Node, rot: impl Fn()) -> String {
     for _ in 0..5 {
         rot();
         match tokio::time::timeout(Duration::from_secs(20), member.stopped()).await {
-            Ok(Error::Stopped(why)) => return why,
+            Ok(Error::Stopped(stopped)) => return stopped.why,
             Ok(other) => panic!("the member stops because of the damage, not because of {other}"),
             Err(_) => {}
         }

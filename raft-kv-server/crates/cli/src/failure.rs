@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::ErrorKind;
 
 use raft_kv::auth::AuthRejection;
 use raft_kv::backups::{BackupError, RestoreError};
@@ -64,12 +65,14 @@ pub struct Failure {
     pub kind: Kind,
     /// What failed, why, and what to do.
     pub message: String,
+    /// Whether a full disk on this machine is the cause.
+    pub is_disk_full: bool,
 }
 
 impl Failure {
     /// Creates a failure with a message.
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), is_disk_full: false }
     }
 
     /// Creates a failure for an invalid command line.
@@ -143,7 +146,8 @@ impl From<Error> for Failure {
             _ => "",
         };
 
-        Self::new(kind, format!("{error}{advice}"))
+        let is_disk_full = matches!(&error, Error::Stopped(stopped) if stopped.is_disk_full);
+        Self { is_disk_full, ..Self::new(kind, format!("{error}{advice}")) }
     }
 }
 
@@ -165,7 +169,7 @@ impl From<Rejection> for Failure {
 
 impl From<StorageFailure> for Failure {
     fn from(failed: StorageFailure) -> Self {
-        Self::new(Kind::Stopped, format!("stopped: {failed}"))
+        Error::Stopped(failed.into()).into()
     }
 }
 
@@ -186,6 +190,13 @@ impl From<DataDirError> for Failure {
         match error {
             DataDirError::Rejected(rejection) => rejection.into(),
             DataDirError::Storage(failure) => failure.into(),
+            DataDirError::Inaccessible { ref source, .. } => Self {
+                is_disk_full: matches!(
+                    source.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+                ),
+                ..Self::rejected(format!("rejected: {error}"))
+            },
             // Nothing was changed. The caller has to use another directory or another command.
             other => Self::rejected(format!("rejected: {other}")),
         }

@@ -11,10 +11,9 @@ use raft_kv::cluster::{MemberKind, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::repair::StorageFailure;
 use raft_kv::serving::Advice;
 use raft_kv::serving::{ClientPolicy, bind_error, bind_tcp};
-use raft_kv::{ClusterId, Config, Memory, Node, NodeId, Tuning};
+use raft_kv::{ClusterId, Config, Error, Memory, Node, NodeId, Tuning};
 use raft_kv_migration::{
     ConversionScope, convert_etcd_directory, converted_member_addresses, holds_etcd,
 };
@@ -51,7 +50,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let Err(mut failure) = run(settings, output).await else { return Ok(()) };
 
     // This exit code tells a supervisor that a restart may succeed, as it will once there is space.
-    if StorageFailure::is_disk_full(&failure.message) {
+    if failure.is_disk_full {
         failure.kind = Kind::NotDone;
     }
     service_status::show(&failure.message);
@@ -483,7 +482,8 @@ async fn serve(
     mut signals: Signals,
     on_ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    if let Some(why) = wait_for_end(&node, &mut signals, on_ready).await? {
+    if let Some(error) = wait_for_end(&node, &mut signals, on_ready).await? {
+        let why = error.to_string();
         if node.is_damaged() {
             return Err(self_restart::restart(&why, key_from_input));
         }
@@ -498,7 +498,7 @@ async fn serve(
             return Err(self_restart::restart(&why, key_from_input));
         }
         // Whatever the cause, the exit code says that the member has stopped.
-        return Err(Failure::new(Kind::Stopped, why));
+        return Err(Failure { kind: Kind::Stopped, ..error.into() });
     }
 
     service_status::notify(NotifyState::Stopping);
@@ -520,10 +520,10 @@ async fn wait_for_end(
     node: &Node,
     signals: &mut Signals,
     on_ready: impl FnOnce(&Node) -> Result<(), Failure>,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<Error>, Failure> {
     let mut result = pin!(async {
         tokio::select! {
-            error = node.stopped() => Some(error.to_string()),
+            error = node.stopped() => Some(error),
             () = signals.next() => None,
             never = service_status::follow(node) => never,
         }

@@ -62,8 +62,8 @@ pub async fn on_disk<T: Send + 'static>(
 ) -> Result<T, Error> {
     let result = tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| Error::Stopped(error.to_string()))?;
-    result.map_err(|failed| Error::Stopped(failed.to_string()))
+        .map_err(|error| Error::Stopped(error.to_string().into()))?;
+    result.map_err(|failed| Error::Stopped(failed.into()))
 }
 
 /// Returns the key for the next request. The key of an earlier request is reused, because the

@@ -336,7 +336,10 @@ pub(crate) fn failed(dir: &Path, action: &str, error: &RocksError) -> StorageFai
         }
         _ => {
             let text = error.to_string();
-            let full = text.contains("No space left on device");
+            // RocksDB reports the operating system's error only as text.
+            let full = ["No space left on device", "Disk quota exceeded"]
+                .iter()
+                .any(|words| text.contains(words));
             let kind =
                 if full { std::io::ErrorKind::StorageFull } else { std::io::ErrorKind::Other };
             StorageFailure::io(file, action, &std::io::Error::new(kind, text))

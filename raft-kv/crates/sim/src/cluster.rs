@@ -506,7 +506,7 @@ impl Cluster {
             .visible_state()
             .view(|view| read::holds_state(view)?.then(|| read(view)).transpose());
         found
-            .map_err(|failed| Error::Stopped(failed.to_string()))?
+            .map_err(|failed| Error::Stopped(failed.into()))?
             .ok_or(Error::NotDone(NotDone::NoState))
     }
 

@@ -26,7 +26,7 @@ pub enum Error {
     Unknown(Unknown),
     /// This node has stopped permanently; the process should exit.
     #[error("stopped: {0}")]
-    Stopped(String),
+    Stopped(Stopped),
 }
 wire_enum!(Error {
     1 => Rejected(rejection),
@@ -34,6 +34,37 @@ wire_enum!(Error {
     3 => Unknown(why),
     4 => Stopped(why),
 });
+
+/// Why a node has stopped.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+#[non_exhaustive]
+pub struct Stopped {
+    /// What happened, and what to do.
+    pub why: String,
+    /// Whether a write failed because the disk is full. The node can then be started again as soon as
+    /// there is space.
+    pub is_disk_full: bool,
+}
+wire_struct!(Stopped { why, is_disk_full });
+
+impl From<String> for Stopped {
+    fn from(why: String) -> Self {
+        Self { why, is_disk_full: false }
+    }
+}
+
+impl From<&str> for Stopped {
+    fn from(why: &str) -> Self {
+        why.to_owned().into()
+    }
+}
+
+impl From<StorageFailure> for Stopped {
+    fn from(failure: StorageFailure) -> Self {
+        Self { why: failure.to_string(), is_disk_full: failure.is_disk_full }
+    }
+}
 
 impl Error {
     /// Returns a substitute for an encoded error whose reason only a newer version can decode. The
@@ -971,9 +1002,11 @@ pub struct StorageFailure {
     pub next: String,
     /// Whether the [data is damaged](Self::damaged), in contrast to a failing disk.
     pub is_damage: bool,
+    /// Whether the disk is full, or the user's disk quota is used up.
+    pub is_disk_full: bool,
     source: IoSource,
 }
-wire_struct!(StorageFailure { file, why, next, is_damage, source });
+wire_struct!(StorageFailure { file, why, next, is_damage, is_disk_full, source });
 
 impl std::fmt::Display for StorageFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -1025,8 +1058,12 @@ impl StorageFailure {
     /// Creates an error for an I/O error on `file` during `action`.
     #[doc(hidden)] // for the other crates of raft-kv
     pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
+        let is_disk_full = matches!(
+            error.kind(),
+            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
+        );
         let next = match error.kind() {
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => DISK_FULL,
+            _ if is_disk_full => "the disk is full: free some space, then try again",
             std::io::ErrorKind::PermissionDenied => {
                 "start this member as the owner of its data directory; if other users own some of \
                  the files, correct that with `chown -R`"
@@ -1047,17 +1084,7 @@ impl StorageFailure {
             None => std::io::Error::new(error.kind(), error.to_string()),
         };
         let failure = Self::new(file, format!("{action} failed: {error}"), next);
-        Self { source: IoSource(Some(Arc::new(source))), ..failure }
-    }
-
-    /// Whether the error with this `message` was caused by a full disk. A failure reaches the program
-    /// as text, because RocksDB reports its causes only in that form.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn is_disk_full(message: &str) -> bool {
-        // The other two are the operating system's words for ENOSPC and EDQUOT.
-        [DISK_FULL, "No space left on device", "Disk quota exceeded"]
-            .iter()
-            .any(|words| message.contains(words))
+        Self { is_disk_full, source: IoSource(Some(Arc::new(source))), ..failure }
     }
 
     /// Creates the error that aborts a read which has exceeded its limit. The view that set the
@@ -1074,8 +1101,6 @@ impl StorageFailure {
     }
 }
 
-/// The advice that is given for a full disk.
-const DISK_FULL: &str = "the disk is full: free some space, then try again";
 /// The advice that is given for damaged data.
 const DAMAGED: &str = "the data of this member is damaged; restart it to fetch the data from the \
                        other members. If they reject it, run `raft-kv member rm`, empty its data \

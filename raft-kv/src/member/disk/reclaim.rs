@@ -152,5 +152,5 @@ async fn blocking<T: Send + 'static>(
     let state = state.clone();
     let result =
         tokio::task::spawn_blocking(move || work(&state)).await.expect("RocksDB does not panic");
-    result.map_err(|failed| Error::Stopped(failed.to_string()))
+    result.map_err(|failed| Error::Stopped(failed.into()))
 }

@@ -275,10 +275,11 @@ impl BackgroundTasks {
                     task = name,
                     "a background task has panicked; stopping this member"
                 );
-                member.fail(Error::Stopped(format!(
+                let why = format!(
                     "internal error in the background task {name}; start the member again, and \
                      report the panic in its log"
-                )));
+                );
+                member.fail(Error::Stopped(why.into()));
             }
         };
 

@@ -72,7 +72,7 @@ pub(crate) async fn detect_removal(
 
         while let Some(is_removed) = queries.join_next().await {
             if matches!(is_removed, Ok(true)) {
-                return member.runtime.fail(Error::Stopped(removed_message()));
+                return member.runtime.fail(Error::Stopped(removed_message().into()));
             }
         }
     }

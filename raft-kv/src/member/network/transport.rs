@@ -193,7 +193,7 @@ impl PeerTransport for MemberTransport {
         self.update_connections();
         self.close_removed();
         if !is_member && let Some(member) = self.local() {
-            member.runtime.fail(Error::Stopped(removed_message()));
+            member.runtime.fail(Error::Stopped(removed_message().into()));
         }
     }
 }
@@ -430,7 +430,7 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
 
         // After a purge, the other members no longer send this member the entry that removes it.
         if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
-            member.runtime.fail(Error::Stopped(removed_message()));
+            member.runtime.fail(Error::Stopped(removed_message().into()));
         }
         tokio::time::sleep(endpoint.pause_after_pass()).await;
     }

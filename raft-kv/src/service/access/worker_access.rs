@@ -70,7 +70,7 @@ mod tests {
             Rejection::DuplicateKey { key: text() },
             Rejection::LeaseOutOfBounds { field: text(), value: 1, min: 1, max: 1 },
         ];
-        let others = [Error::Stopped(text()), Error::NotDone(NotDone::Unreachable(text()))];
+        let others = [Error::Stopped(text().into()), Error::NotDone(NotDone::Unreachable(text()))];
 
         for error in rejections.into_iter().map(Error::Rejected).chain(others) {
             let bytes = error.clone().for_worker().to_bytes();

@@ -139,7 +139,7 @@ impl HistoryReader {
             self.reading = None;
             // A runtime that is shutting down cancels the read.
             let result = result.unwrap_or(Ok(Chunks::new()));
-            for (ids, chunk) in result.map_err(|failed| Error::Stopped(failed.to_string()))? {
+            for (ids, chunk) in result.map_err(|failed| Error::Stopped(failed.into()))? {
                 if self.find(ids).is_some() {
                     self.queue.forget(ids.0);
                     self.read.push_back((ids, chunk));
@@ -171,7 +171,7 @@ impl HistoryReader {
             state.view(|view| matches.read(view, wanted, WATCH_BATCH_BYTES))
         });
         let chunk = read.await.map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
-        chunk.map_err(|failed| Error::Stopped(failed.to_string()))
+        chunk.map_err(|failed| Error::Stopped(failed.into()))
     }
 
     /// Starts a read for the first watchers in the queue, using `node`'s share of the reads. Does

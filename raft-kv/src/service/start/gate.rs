@@ -267,7 +267,7 @@ async fn watch_callers(
             if let Err(error) = write_private(&file, why.as_bytes()) {
                 tracing::error!(%error, "failed to record why this member must not start again");
             }
-            return member.runtime.fail(Error::Stopped(why));
+            return member.runtime.fail(Error::Stopped(why.into()));
         }
         tokio::time::sleep(PAUSE).await;
     }

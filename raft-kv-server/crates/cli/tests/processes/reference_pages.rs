@@ -424,7 +424,7 @@ fn errors() {
     for (title, group, about, tags) in [
         ("Not done", "NotDone", "NotDone(NotDone)", &[2][..]),
         ("Outcome unknown", "Unknown", "Unknown(Unknown)", &[3]),
-        ("Stopped", "Error", "Stopped(String)", &[]),
+        ("Stopped", "Error", "Stopped(Stopped)", &[]),
         ("Rejected", "Rejection", "Rejected(#[from] Rejection)", &[1]),
         (
             "Rejected: users, roles and permissions",

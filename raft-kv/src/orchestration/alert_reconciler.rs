@@ -388,7 +388,10 @@ fn member_alerts(
 
     let consequence = match info.disk_full {
         true => "writes are rejected",
-        false => "the member will pause if it runs out of space",
+        false => {
+            "it pauses when it has no space left; free some space on it, or delete keys and \
+             compact the history"
+        }
     };
     let full =
         |id: &NodeId| format!("the disk of member {} is nearly full: {consequence}", name(*id));

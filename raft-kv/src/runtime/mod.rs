@@ -568,9 +568,9 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskMeasured(measurement)));
     }
 
-    /// Reports that this member has refused a snapshot for lack of disk space.
-    pub fn no_room_for_snapshot(&self) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::NoRoomForSnapshot));
+    /// Reports whether this member's disk has room for a snapshot that the leader has offered.
+    pub fn snapshot_offered(&self, fits: bool) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::SnapshotOffered { fits }));
     }
 
     /// Returns the engine's conclusions from the latest measurements of all disks.

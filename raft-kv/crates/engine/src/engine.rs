@@ -96,8 +96,11 @@ pub enum EngineInput<P> {
     /// This member's disk was measured; `None` if that has failed. This must be repeated regularly,
     /// because each measurement allows only a limited amount of writes.
     DiskMeasured(Option<DiskMeasurement>),
-    /// This member has refused a snapshot for lack of disk space.
-    NoRoomForSnapshot,
+    /// This member has checked its disk for a snapshot that the leader has offered.
+    SnapshotOffered {
+        /// Whether the disk has room for the snapshot. Otherwise, the member has refused it.
+        fits: bool,
+    },
     /// Whether the threads that serve this member's clients are stuck. They are assumed to be
     /// working until this input says otherwise.
     ClientThreadsHang(bool),
@@ -247,7 +250,7 @@ pub struct Engine<L: LogView> {
     pub(crate) job: JobPacer,
     pub(crate) disk: OwnDisk,
     pub(crate) disk_reports: DiskReports,
-    /// The last entry that was applied when this member last had no room for a snapshot.
+    /// If this member had no room for the last snapshot: the last entry that it had applied then.
     pub(crate) snapshot_refused_at: Option<Index>,
     pub(crate) snapshots: OutgoingSnapshots,
     pub(crate) catch_up: CatchUpTracker,
@@ -519,8 +522,8 @@ impl<L: LogView> Engine<L> {
             }
             EngineInput::Flushed(meta) => self.flushed(now, &meta, out),
             EngineInput::DiskMeasured(measurement) => self.disk_measured(now, measurement, out),
-            EngineInput::NoRoomForSnapshot => {
-                self.snapshot_refused_at = Some(self.applied.index);
+            EngineInput::SnapshotOffered { fits } => {
+                self.snapshot_refused_at = (!fits).then_some(self.applied.index);
                 Ok(())
             }
             EngineInput::ClientThreadsHang(hang) => {

@@ -119,15 +119,15 @@ impl Database {
         for table in Table::ALL {
             let is_suspended = &self.suspended_merges[table as usize];
             let must_suspend = space_for_merge(Levels::read(self, table)?.merge_bytes()) > free;
-            if must_suspend == is_suspended.load(Ordering::Relaxed) {
+            if is_suspended.swap(must_suspend, Ordering::Relaxed) == must_suspend {
                 continue;
             }
 
+            // The option takes effect even if RocksDB then fails to store it on a full disk.
             let option =
                 [("disable_auto_compactions", if must_suspend { "true" } else { "false" })];
             let changed = self.db().set_options_cf(family(self.db(), table), &option);
             changed.map_err(|error| failed(&self.dir, "limiting compactions", &error))?;
-            is_suspended.store(must_suspend, Ordering::Relaxed);
         }
         Ok(())
     }

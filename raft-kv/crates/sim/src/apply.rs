@@ -254,7 +254,7 @@ impl Cluster {
         let needed = store.sound.bytes() + self.disk_reserve() / 4;
         if let Some(host) = receiver.filter(|host| self.hosts[*host].free() < needed) {
             let free = self.hosts[host].free();
-            self.input(host, EngineInput::NoRoomForSnapshot);
+            self.input(host, EngineInput::SnapshotOffered { fits: false });
             let refusal = EngineInput::SnapshotDoesNotFit { to, needed, free };
             self.scheduler.after(Duration::ZERO, ScheduledEvent::Input(from, refusal));
             return self.scheduler.after(DISK_FULL_PAUSE, snapshot_sent(from, to, false));

@@ -154,9 +154,11 @@ pub enum NotDone {
         another member"
     )]
     NoState,
-    /// The member has paused because its disk is full. It resumes when there is space again.
+    /// The member has no disk space for new entries, or for the snapshot that it needs. It resumes
+    /// when there is space again.
     #[error(
-        "this member cannot keep up because its disk is full; free some space on it, or use another member"
+        "this member cannot keep up because its disk is full; free some space on it, or use \
+         another member"
     )]
     DiskFull,
     /// The client has used up its share of a limited resource, such as watches. The share is

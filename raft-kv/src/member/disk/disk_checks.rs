@@ -26,7 +26,7 @@ impl MemberContext {
             if let Err(error) = state.limit_merges(measurement.available) {
                 static FAILED: LogLimit = LogLimit::new();
                 if let Some(omitted) = FAILED.admit() {
-                    tracing::warn!(%error, omitted, "failed to adapt compactions to the free disk space");
+                    tracing::warn!(%error, omitted, "failed to suspend or resume compactions");
                 }
             }
             Ok::<_, TaskError>(measurement)

@@ -132,9 +132,7 @@ async fn check_disk_space(
     };
     let result = tokio::task::spawn_blocking(look).await.expect("the check does not panic");
 
-    if result.is_err() {
-        member.runtime.no_room_for_snapshot();
-    }
+    member.runtime.snapshot_offered(result.is_ok());
     result
 }
 

@@ -22,8 +22,13 @@ pub(crate) async fn info(
     memory: Memory,
 ) -> ServiceResult {
     let (status, _) = member.runtime.status().await?;
-    let problems = member.runtime.catch_up_problems().await?;
     let disk_low = member.runtime.disk_outlook().await?.low_members;
+
+    // A member that has paused for lack of space falls behind too, but a faster link would not help.
+    let mut problems = member.runtime.catch_up_problems().await?;
+    problems.retain(|id, problem| {
+        *problem != CatchUpProblem::SlowerThanWrites || !disk_low.contains(id)
+    });
 
     // Read the compacted revision first, so that it can never exceed the current revision.
     let compacted = member.read(read::compacted)?;

@@ -33,7 +33,8 @@ use raft_kv_types::NodeId;
 pub struct DiskOutlook {
     /// The state of this member's disk.
     pub space: DiskSpace,
-    /// How many bytes this member can use temporarily for rewriting files.
+    /// How many bytes this member can spare temporarily for rewriting files. Using them neither
+    /// causes writes to be rejected, nor fills the disk.
     pub spare_bytes: u64,
     /// Whether this member can make no progress with its current files, because it has no room to
     /// remove old versions, or no room for the snapshot that it needs.

@@ -137,6 +137,11 @@ impl OwnDisk {
 
     /// See [`DiskOutlook::spare_bytes`](super::DiskOutlook::spare_bytes).
     pub(crate) fn spare_bytes(&self) -> u64 {
-        self.measurement.map_or(0, |disk| disk.available.saturating_sub(disk.pause_floor()))
+        let Some(disk) = self.measurement else { return 0 };
+        if self.is_low() {
+            return disk.available.saturating_sub(disk.pause_floor());
+        }
+        // Clients keep writing in the meantime, so they get the other half.
+        disk.surplus(self.usage.leased) / 2
     }
 }

@@ -92,7 +92,7 @@ fn the_leader_has_time_to_free_space_between_two_snapshots() {
 #[test]
 fn a_member_without_room_for_its_snapshot_sends_clients_elsewhere() {
     let (mut cluster, leader, follower) = three_voters();
-    cluster.process(follower, vec![EngineInput::NoRoomForSnapshot]);
+    cluster.process(follower, vec![EngineInput::SnapshotOffered { fits: false }]);
     for request in [put("k", 1), NodeRequest::Barrier] {
         assert_eq!(cluster.ask(follower, request), Err(Error::NotDone(NotDone::DiskFull)));
     }

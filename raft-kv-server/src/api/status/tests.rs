@@ -274,7 +274,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         ),
         (NotDone::StorageFailed("a file".into()), Unavailable, "etcdserver: unhealthy cluster"),
         (NotDone::Blocked, Unavailable, "[a rollback or a large delete"),
-        (NotDone::DiskFull, Unavailable, "[this member has paused"),
+        (NotDone::DiskFull, Unavailable, "[this member cannot keep up"),
         (NotDone::NoState, Unavailable, "etcdserver: no leader"),
         (
             NotDone::Lagging { max_lag: Duration::from_secs(2) },

@@ -704,9 +704,9 @@ fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure
 }
 
 /// If less than this many bytes are free, a background write has most likely failed for lack of
-/// space. The threshold is generous because RocksDB has already removed the partial output by the
-/// time this is checked.
-const LOW_SPACE_BYTES: u64 = 64 << 20;
+/// space. By the time this is checked, RocksDB has removed the partial output, which can be as large
+/// as a whole merge.
+const LOW_SPACE_BYTES: u64 = crate::limits::MAX_MERGE_BYTES;
 
 /// Guesses the cause of a background failure from the free disk space, because RocksDB does not
 /// report it.

@@ -107,6 +107,25 @@ async fn all_members_can_be_moved_at_once() {
     shut_down(nodes).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn members_can_exchange_their_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let moving = nodes.split_off(1);
+    let data_dirs = Vec::from_iter(moving.iter().map(|node| node.data_dir().to_owned()));
+    let addrs: Vec<SocketAddr> = moving.iter().map(|node| node.addr().parse().unwrap()).collect();
+    shut_down(moving).await;
+
+    for (data_dir, addr) in data_dirs.iter().zip(addrs.into_iter().rev()) {
+        nodes.push(opened(data_dir, &Overrides::default().listen_addr(addr)).await);
+    }
+    for node in &nodes {
+        recorded(&nodes[0].client(), node, node.addr()).await;
+    }
+    shut_down(nodes).await;
+}
+
 /// Moves two members while the third one is off. Returns them and the directory of the third.
 async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
     let nodes = cluster(dir, &["a", "b", "c"]).await;

@@ -158,9 +158,8 @@ impl MemberContext {
         let record = MemberRecord { addr, client_url: self.client_url.clone(), ..recorded.clone() };
 
         if record != recorded {
-            // This is retried, so check it locally first, where a rejection adds nothing to the
-            // log.
-            self.read(|view| raft_kv_store::read::admit_update(view, &record))??;
+            // The address may still be recorded for another member. That is no conflict, because
+            // members that have exchanged their addresses announce them one after the other.
             tracing::info!(
                 addr = record.addr,
                 client_url = record.client_url,
@@ -197,26 +196,17 @@ impl AddressUpdater {
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let mut rejected = None;
         if !self.is_announced {
             // An older state may contain addresses that were replaced since, also in the file.
             if !self.member.catches_up().await {
                 return Ok(NextRound::after(CATCH_UP_PAUSE));
             }
-            match self.member.announce_addresses().await {
-                Ok(()) => self.is_announced = true,
-                Err(Error::Rejected(rejection)) => rejected = Some(rejection),
-                Err(error) => return Err(error.into()),
-            }
+            self.member.announce_addresses().await?;
+            self.is_announced = true;
         }
 
         self.store().await?;
-        match rejected {
-            Some(why) => Err(TaskError::Other(format!(
-                "the cluster rejects this member's new address: {why}"
-            ))),
-            None => Ok(NextRound::on_change(self.members.clone(), Duration::MAX)),
-        }
+        Ok(NextRound::on_change(self.members.clone(), Duration::MAX))
     }
 
     async fn store(&mut self) -> Result<(), TaskError> {

@@ -55,6 +55,8 @@
 //   error          the errors of starts, backups, restores and checks
 //   logging        the queue between `tracing` and standard error
 //
+// There is one call in the other direction: a `Node` starts the background tasks of `orchestration`.
+//
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
 // process or over QUIC. An error says whether the request was rejected, not done, or has an unknown
 // outcome. A failing disk stops the member.
@@ -277,8 +279,8 @@ pub mod history {
     pub use raft_kv_types::{
         Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes,
         HistoryPage, HistoryRequest, HistoryUsage, KeptCounts, KeptKey, KeyChange, Moment,
-        PointList, PointOrigin, PointSchedule, Retention, RollbackPoint, RollbackProgress,
-        RollbackResult, ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
+        PointList, PointOrigin, PointSchedule, Retention, RollbackPoint, RollbackResult,
+        ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
     };
 }
 
@@ -323,8 +325,8 @@ pub mod locks {
     pub use crate::client::{Candidate, CandidateKey, Election, Lock, Session};
 }
 
-/// A member's status and measurements, as returned by [`Client::info`] and
-/// [`LocalMember::metrics`].
+/// The cluster's alerts, and a member's status and measurements. See [`Client::alerts`],
+/// [`Node::watch_alerts`], [`Client::info`] and [`LocalMember::metrics`].
 ///
 /// ```no_run
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -343,7 +345,10 @@ pub mod monitoring {
     pub use raft_kv_net::PeerTraffic;
     pub use raft_kv_rocks::state::StateDurations;
     pub use raft_kv_types::histogram::Histogram;
-    pub use raft_kv_types::{CatchUpProblem, StateHash, TransferCounts, TransferStatus};
+    pub use raft_kv_types::{
+        Alert, AlertKind, AlertScope, AlertSeverity, CatchUpProblem, JobKind, JobProgress,
+        StateHash, TransferCounts, TransferStatus,
+    };
 }
 
 /// The limit on the size of a cluster's data, and the alarms that make it reject writes.
@@ -426,7 +431,7 @@ pub mod serving {
     pub use crate::member::disk::local_socket;
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
-    pub use crate::orchestration::leader_tasks::start_leader_tasks;
+    pub use crate::orchestration::leader_tasks::start_worker_monitor;
     pub use crate::runtime::stages::{Stage, StageRecorder};
     pub use crate::service::access::token_uses::TokenInUse;
     pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};

@@ -142,8 +142,14 @@ pub const MEMORY_PER_LOG_ENTRY: u64 = 512;
 pub const MAX_SEPARATE_NODE_ALERTS: usize = 32;
 /// With more tasks than this, `raft-kv status` and the console show the leader's last count.
 pub const MAX_TASKS_COUNTED_ON_REQUEST: u64 = 10_000;
-/// How often the leader checks for conditions that need an alert.
+/// How often the leader checks certificates, workers and tasks for conditions that need an alert.
+/// Most other conditions are checked at least once a second.
 pub const ALERT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the leader exchanges alerts with the other members, even if none has changed.
+pub const ALERT_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+/// A member forgets the alerts that it has received from a leader if no leader has confirmed them
+/// for this long.
+pub const RECEIVED_ALERT_LIFETIME: Duration = Duration::from_secs(20);
 /// Number of failed tasks of one slot within [`CRASH_LOOP_WINDOW`] that make a crash loop.
 pub const CRASH_LOOP_FAILURES: usize = 3;
 /// How long a failed task counts towards a crash loop.

@@ -53,6 +53,9 @@
 //!
 //! # Alerts
 //!
+//! A manager can raise its own alerts about workers and tasks. [`Client::alerts`] lists them together
+//! with the alerts that the cluster raises.
+//!
 //! ```no_run
 //! # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
 //! use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
@@ -64,10 +67,10 @@
 //! # }
 //! ```
 
-pub(crate) mod alert_reconciler;
 mod crash_loops;
 mod fleet_status;
 pub(crate) mod leader_tasks;
+mod stored_alerts;
 mod system_clock;
 
 use std::time::Duration;

@@ -1,4 +1,11 @@
-//! Fits text into fields of a limited size.
+//! Builds the texts of errors and alerts.
+
+use raft_kv_types::NodeId;
+
+/// A node's name followed by its ID, because names are not unique.
+pub(crate) fn named(name: &str, id: NodeId) -> String {
+    if name.is_empty() { id.to_string() } else { format!("{name} ({id})") }
+}
 
 /// The longest beginning of `text` that has whole characters and at most `max_bytes`.
 pub(crate) fn shortened(text: &str, max_bytes: usize) -> &str {

@@ -338,6 +338,8 @@ func (JoinTokenKind) EnumDescriptor() ([]byte, []int) {
 	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{4}
 }
 
+// The page "Alerts" of the manual describes the causes. A manager can raise and end only the alerts
+// about workers, tasks and objects.
 type AlertCause int32
 
 const (
@@ -353,22 +355,22 @@ const (
 	AlertCause_ALERT_CAUSE_BACKGROUND_TASK_FAILING AlertCause = 9
 	AlertCause_ALERT_CAUSE_POINTS_NEAR_LIMIT       AlertCause = 10
 	AlertCause_ALERT_CAUSE_DATA_DIFFERS            AlertCause = 11
-	// A controller fails again and again for an object.
-	AlertCause_ALERT_CAUSE_CONTROLLER_FAILING AlertCause = 12
-	// The tasks of a slot fail again and again.
-	AlertCause_ALERT_CAUSE_CRASH_LOOP AlertCause = 13
-	// Most workers are unreachable, so that none of them becomes down.
-	AlertCause_ALERT_CAUSE_WORKERS_UNREACHABLE AlertCause = 14
-	// Objects violate an index that is newer than they are.
-	AlertCause_ALERT_CAUSE_INDEX_CONFLICT AlertCause = 15
-	// The root was replaced after the last backup.
-	AlertCause_ALERT_CAUSE_BACKUP_OUTDATED AlertCause = 16
-	// A worker is connected, but reports that it cannot run tasks.
-	AlertCause_ALERT_CAUSE_WORKER_UNHEALTHY AlertCause = 17
-	// Two running processes use the certificate of the same worker.
-	AlertCause_ALERT_CAUSE_DUPLICATE_WORKER AlertCause = 18
-	// An archiver has stopped, keeps failing, or has fallen behind.
-	AlertCause_ALERT_CAUSE_BACKUP_OVERDUE AlertCause = 19
+	AlertCause_ALERT_CAUSE_CONTROLLER_FAILING      AlertCause = 12
+	AlertCause_ALERT_CAUSE_CRASH_LOOP              AlertCause = 13
+	AlertCause_ALERT_CAUSE_WORKERS_UNREACHABLE     AlertCause = 14
+	AlertCause_ALERT_CAUSE_INDEX_CONFLICT          AlertCause = 15
+	AlertCause_ALERT_CAUSE_BACKUP_OUTDATED         AlertCause = 16
+	AlertCause_ALERT_CAUSE_WORKER_UNHEALTHY        AlertCause = 17
+	AlertCause_ALERT_CAUSE_DUPLICATE_WORKER        AlertCause = 18
+	AlertCause_ALERT_CAUSE_BACKUP_OVERDUE          AlertCause = 19
+	AlertCause_ALERT_CAUSE_NO_LEADER               AlertCause = 20
+	AlertCause_ALERT_CAUSE_WRITES_STALLED          AlertCause = 21
+	AlertCause_ALERT_CAUSE_WRITES_REFUSED          AlertCause = 22
+	AlertCause_ALERT_CAUSE_WRITES_BLOCKED          AlertCause = 23
+	AlertCause_ALERT_CAUSE_FREQUENT_ELECTIONS      AlertCause = 24
+	AlertCause_ALERT_CAUSE_LEARNER_NOT_PROMOTED    AlertCause = 25
+	AlertCause_ALERT_CAUSE_DATA_REPLACED           AlertCause = 26
+	AlertCause_ALERT_CAUSE_UPGRADE_UNFINISHED      AlertCause = 27
 )
 
 // Enum value maps for AlertCause.
@@ -394,6 +396,14 @@ var (
 		17: "ALERT_CAUSE_WORKER_UNHEALTHY",
 		18: "ALERT_CAUSE_DUPLICATE_WORKER",
 		19: "ALERT_CAUSE_BACKUP_OVERDUE",
+		20: "ALERT_CAUSE_NO_LEADER",
+		21: "ALERT_CAUSE_WRITES_STALLED",
+		22: "ALERT_CAUSE_WRITES_REFUSED",
+		23: "ALERT_CAUSE_WRITES_BLOCKED",
+		24: "ALERT_CAUSE_FREQUENT_ELECTIONS",
+		25: "ALERT_CAUSE_LEARNER_NOT_PROMOTED",
+		26: "ALERT_CAUSE_DATA_REPLACED",
+		27: "ALERT_CAUSE_UPGRADE_UNFINISHED",
 	}
 	AlertCause_value = map[string]int32{
 		"ALERT_CAUSE_UNSPECIFIED":             0,
@@ -416,6 +426,14 @@ var (
 		"ALERT_CAUSE_WORKER_UNHEALTHY":        17,
 		"ALERT_CAUSE_DUPLICATE_WORKER":        18,
 		"ALERT_CAUSE_BACKUP_OVERDUE":          19,
+		"ALERT_CAUSE_NO_LEADER":               20,
+		"ALERT_CAUSE_WRITES_STALLED":          21,
+		"ALERT_CAUSE_WRITES_REFUSED":          22,
+		"ALERT_CAUSE_WRITES_BLOCKED":          23,
+		"ALERT_CAUSE_FREQUENT_ELECTIONS":      24,
+		"ALERT_CAUSE_LEARNER_NOT_PROMOTED":    25,
+		"ALERT_CAUSE_DATA_REPLACED":           26,
+		"ALERT_CAUSE_UPGRADE_UNFINISHED":      27,
 	}
 )
 
@@ -4451,7 +4469,9 @@ type AlertRecord struct {
 	Last    uint64 `protobuf:"varint,5,opt,name=last,proto3" json:"last,omitempty"`
 	Count   uint64 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`
 	// Time at which the alert ended; 0 while it is active.
-	Ended         uint64 `protobuf:"varint,7,opt,name=ended,proto3" json:"ended,omitempty"`
+	Ended uint64 `protobuf:"varint,7,opt,name=ended,proto3" json:"ended,omitempty"`
+	// Either "critical" or "warning".
+	Severity      string `protobuf:"bytes,8,opt,name=severity,proto3" json:"severity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4533,6 +4553,13 @@ func (x *AlertRecord) GetEnded() uint64 {
 		return x.Ended
 	}
 	return 0
+}
+
+func (x *AlertRecord) GetSeverity() string {
+	if x != nil {
+		return x.Severity
+	}
+	return ""
 }
 
 type RaiseAlertRequest struct {
@@ -4753,7 +4780,7 @@ func (*EndAlertResponse) Descriptor() ([]byte, []int) {
 
 type ListAlertsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also list alerts that have ended.
+	// Also list stored alerts that have ended.
 	All           bool `protobuf:"varint,1,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5134,7 +5161,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\achanged\"Y\n" +
 	"\rApplyResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12,\n" +
-	"\achanged\x18\x02 \x03(\v2\x12.raftkv.v1.ChangedR\achanged\"\xbe\x01\n" +
+	"\achanged\x18\x02 \x03(\v2\x12.raftkv.v1.ChangedR\achanged\"\xda\x01\n" +
 	"\vAlertRecord\x12+\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x15.raftkv.v1.AlertCauseR\x05cause\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
@@ -5142,7 +5169,8 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x05first\x18\x04 \x01(\x04R\x05first\x12\x12\n" +
 	"\x04last\x18\x05 \x01(\x04R\x04last\x12\x14\n" +
 	"\x05count\x18\x06 \x01(\x04R\x05count\x12\x14\n" +
-	"\x05ended\x18\a \x01(\x04R\x05ended\"\xa3\x01\n" +
+	"\x05ended\x18\a \x01(\x04R\x05ended\x12\x1a\n" +
+	"\bseverity\x18\b \x01(\tR\bseverity\"\xa3\x01\n" +
 	"\x11RaiseAlertRequest\x12+\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x15.raftkv.v1.AlertCauseR\x05cause\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
@@ -5200,7 +5228,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x16JOIN_TOKEN_KIND_WORKER\x10\x01\x12 \n" +
 	"\x1cJOIN_TOKEN_KIND_ORCHESTRATOR\x10\x02\x12\x1a\n" +
 	"\x16JOIN_TOKEN_KIND_CLIENT\x10\x03\x12\x1a\n" +
-	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\x9c\x05\n" +
+	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\xa4\a\n" +
 	"\n" +
 	"AlertCause\x12\x1b\n" +
 	"\x17ALERT_CAUSE_UNSPECIFIED\x10\x00\x12\x1b\n" +
@@ -5223,7 +5251,15 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x1bALERT_CAUSE_BACKUP_OUTDATED\x10\x10\x12 \n" +
 	"\x1cALERT_CAUSE_WORKER_UNHEALTHY\x10\x11\x12 \n" +
 	"\x1cALERT_CAUSE_DUPLICATE_WORKER\x10\x12\x12\x1e\n" +
-	"\x1aALERT_CAUSE_BACKUP_OVERDUE\x10\x132\xe4\x06\n" +
+	"\x1aALERT_CAUSE_BACKUP_OVERDUE\x10\x13\x12\x19\n" +
+	"\x15ALERT_CAUSE_NO_LEADER\x10\x14\x12\x1e\n" +
+	"\x1aALERT_CAUSE_WRITES_STALLED\x10\x15\x12\x1e\n" +
+	"\x1aALERT_CAUSE_WRITES_REFUSED\x10\x16\x12\x1e\n" +
+	"\x1aALERT_CAUSE_WRITES_BLOCKED\x10\x17\x12\"\n" +
+	"\x1eALERT_CAUSE_FREQUENT_ELECTIONS\x10\x18\x12$\n" +
+	" ALERT_CAUSE_LEARNER_NOT_PROMOTED\x10\x19\x12\x1d\n" +
+	"\x19ALERT_CAUSE_DATA_REPLACED\x10\x1a\x12\"\n" +
+	"\x1eALERT_CAUSE_UPGRADE_UNFINISHED\x10\x1b2\xe4\x06\n" +
 	"\fStateService\x12O\n" +
 	"\fCreateObject\x12\x1e.raftkv.v1.CreateObjectRequest\x1a\x1f.raftkv.v1.CreateObjectResponse\x12O\n" +
 	"\fUpdateObject\x12\x1e.raftkv.v1.UpdateObjectRequest\x1a\x1f.raftkv.v1.UpdateObjectResponse\x12O\n" +

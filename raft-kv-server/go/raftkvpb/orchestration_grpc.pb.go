@@ -1304,7 +1304,7 @@ type AlertServiceClient interface {
 	RaiseAlert(ctx context.Context, in *RaiseAlertRequest, opts ...grpc.CallOption) (*RaiseAlertResponse, error)
 	// Ends an alert.
 	EndAlert(ctx context.Context, in *EndAlertRequest, opts ...grpc.CallOption) (*EndAlertResponse, error)
-	// Lists the stored alerts, the newest last.
+	// Lists the stored alerts, the newest last, followed by the alerts about the cluster.
 	ListAlerts(ctx context.Context, in *ListAlertsRequest, opts ...grpc.CallOption) (*ListAlertsResponse, error)
 }
 
@@ -1356,7 +1356,7 @@ type AlertServiceServer interface {
 	RaiseAlert(context.Context, *RaiseAlertRequest) (*RaiseAlertResponse, error)
 	// Ends an alert.
 	EndAlert(context.Context, *EndAlertRequest) (*EndAlertResponse, error)
-	// Lists the stored alerts, the newest last.
+	// Lists the stored alerts, the newest last, followed by the alerts about the cluster.
 	ListAlerts(context.Context, *ListAlertsRequest) (*ListAlertsResponse, error)
 	mustEmbedUnimplementedAlertServiceServer()
 }

@@ -285,13 +285,13 @@ impl Drop for ClientListener {
 }
 
 /// Starts the member's background work that is unrelated to serving clients: counting changes of
-/// leader, and doing the leader's work while it leads. A [`ClientListener`] already includes this.
+/// leader, and monitoring the workers while it leads. A [`ClientListener`] already includes this.
 /// Call it within a tokio runtime.
 pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> BackgroundTasks {
     let local = etcd.own_client();
     let mut tasks = etcd.own_client().background_tasks();
     tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
-    raft_kv::serving::start_leader_tasks(&mut tasks, local, workers);
+    raft_kv::serving::start_worker_monitor(&mut tasks, local, workers);
     tasks
 }
 

@@ -70,17 +70,6 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
         registry.register(name, help, Durations(histogram.clone()));
     }
 
-    let help =
-        "Whether the data directory still contains damaged data that the member has replaced";
-    gauge(registry, "raft_kv_damaged_data", help, i64::from(metrics.damaged_data));
-
-    let tasks = metrics.background_tasks.iter();
-    let tasks = tasks
-        .map(|(name, is_failing)| ([("task", *name)], ConstGauge::new(u32::from(*is_failing))));
-    let help = "Whether a background task fails again and again, or makes no progress; `raft-kv \
-                status` says why";
-    registry.register("raft_kv_background_task_failing", help, Labeled(tasks.collect()));
-
     peers(registry, own, &metrics.peers);
     if let Some(expires) = metrics.ca_expires {
         let help =

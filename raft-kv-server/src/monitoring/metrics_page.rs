@@ -4,7 +4,7 @@
 //! Anyone may read these metrics, so no label contains a name, an address or a key. Members' IDs
 //! are not secret, because each member presents its certificate on every connection.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use http::header;
@@ -13,12 +13,11 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use raft_kv::Memory;
 use raft_kv::certificates::RotationPhase;
-use raft_kv::monitoring::{Info, MemoryUse, TransferCounts};
-use raft_kv::orchestration::{
-    AlertKind, Alerts, ObjectCounts, SystemClock, TaskState, WorkerState,
-};
+use raft_kv::monitoring::{Info, JobKind, JobProgress, MemoryUse, TransferCounts};
+use raft_kv::orchestration::{AlertKind, ObjectCounts, TaskState, WorkerState};
 use raft_kv::unix_time::to_seconds;
 use rustix::process::{Resource, getrlimit};
+use tokio::time::timeout;
 
 use super::measured_metrics::measured;
 use crate::api::EtcdApi;
@@ -27,47 +26,48 @@ use crate::telemetry::metrics::{Labeled, counter, encode, gauge};
 
 /// The unit of the CPU times in `/proc`, in clock ticks per second. It is constant on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// How long the page waits for the figures that only the Raft thread has.
+const RAFT_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The page with all metrics of a member.
 pub(super) async fn render(etcd: &EtcdApi) -> String {
     let mut registry = Registry::default();
-    if let Ok((_, info)) = etcd.own_client().info().await {
+
+    // These two requests hang while the Raft thread is stuck. The page must not hang with them,
+    // because its alerts report that.
+    let local = etcd.own_client();
+    let (info, metrics) = tokio::join!(
+        timeout(RAFT_THREAD_TIMEOUT, local.info()),
+        timeout(RAFT_THREAD_TIMEOUT, local.metrics())
+    );
+    if let Ok(Ok((_, info))) = info {
         member(&mut registry, &info);
         let help = "Whether this member is a learner that will become a voter";
         gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.is_learner()));
         let help = "The cluster version, which every member supports";
         gauge(&mut registry, "raft_kv_cluster_version", help, info.cluster_version);
-        let help = "The highest cluster version that this member supports";
-        gauge(&mut registry, "raft_kv_supported_cluster_version", help, info.supported_version);
     }
 
-    if let Ok(metrics) = etcd.own_client().metrics().await {
+    if let Ok(Ok(metrics)) = metrics {
         measured(&mut registry, etcd.member(), &metrics);
     }
-    if let Some(counts) = etcd.own_client().local_snapshots() {
+    if let Some(counts) = local.local_snapshots() {
         snapshots(&mut registry, &counts);
     }
 
-    memory(&mut registry, etcd.own_client().memory(), &etcd.own_client().memory_use());
+    memory(&mut registry, local.memory(), &local.memory_use());
 
-    let rotation = etcd.own_client().local_rotation().unwrap_or_default();
+    let rotation = local.local_rotation().unwrap_or_default();
     rotation_metrics(
         &mut registry,
         rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)),
     );
-    join_failures(&mut registry, &etcd.own_client().join_failures());
+    join_failures(&mut registry, &local.join_failures());
 
-    if let Ok(mut open) =
-        Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await
-    {
-        let unstored = etcd.own_client().alerts_in_memory();
-        for alert in unstored.iter().filter(|alert| alert.ended.is_none()) {
-            *open.entry(alert.kind).or_default() += 1;
-        }
-        alerts(&mut registry, &open);
-    }
+    let active = Vec::from_iter(local.watch_alerts().borrow().iter().map(|alert| alert.kind));
+    alerts(&mut registry, &active);
 
-    if let Some(counts) = etcd.own_client().last_counts() {
+    if let Some(counts) = local.last_counts() {
         fleet(&mut registry, &counts);
     }
 
@@ -79,6 +79,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
 pub(super) fn render_starting() -> String {
     let mut registry = Registry::default();
     let has_leader = false;
+    alerts(&mut registry, &[AlertKind::NoLeader]);
     process(&mut registry, has_leader);
     encode(&registry)
 }
@@ -105,12 +106,31 @@ fn memory(registry: &mut Registry, limit: Memory, shares: &[MemoryUse]) {
     registry.register("raft_kv_memory_used_bytes", help, Labeled(used.collect()));
 }
 
-/// The number of active alerts by cause.
-fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
-    let counts =
-        open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
+/// The number of active alerts by cause. `active` has the cause of each alert.
+fn alerts(registry: &mut Registry, active: &[AlertKind]) {
+    let counts = AlertKind::ALL.iter().map(|kind| {
+        let count = active.iter().filter(|cause| *cause == kind).count() as u64;
+        let labels = [("cause", kind.as_str()), ("severity", kind.severity().as_str())];
+        (labels, ConstGauge::new(count))
+    });
     let help = "Active alerts by cause; `raft-kv alert ls` lists them";
     registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
+}
+
+/// The kind and the progress of the running job.
+fn job(registry: &mut Registry, running: Option<&JobProgress>) {
+    let by_kind = |value: fn(&JobProgress) -> u64| {
+        let series = JobKind::ALL.map(|kind| {
+            let job = running.filter(|job| job.kind == kind);
+            ([("kind", kind.as_str())], ConstGauge::new(job.map_or(0, value)))
+        });
+        Labeled(series.into())
+    };
+
+    let help = "Whether a job of this kind is running; `raft-kv status` shows who started it";
+    registry.register("raft_kv_job_running", help, by_kind(|_| 1));
+    let help = "Number of keys that the running job has deleted or restored so far";
+    registry.register("raft_kv_job_processed_keys", help, by_kind(|job| job.done));
 }
 
 /// Tasks and workers by state.
@@ -176,16 +196,6 @@ fn storage(registry: &mut Registry, info: &Info) {
     gauge(registry, "etcd_debugging_mvcc_keys_total", "Number of live keys", info.usage.keys);
     let help = "Free disk space for the data directory in bytes";
     gauge(registry, "raft_kv_disk_free_bytes", help, info.disk_free);
-    let is_low = i64::from(info.disk_low.contains(&info.member));
-    gauge(
-        registry,
-        "raft_kv_disk_low",
-        "Whether this member has less free disk space than its reserve",
-        is_low,
-    );
-
-    let help = "Number of members that have reported low disk space to this member";
-    gauge(registry, "raft_kv_disk_low_members", help, info.disk_low.len());
 }
 
 fn member(registry: &mut Registry, info: &Info) {
@@ -198,6 +208,7 @@ fn member(registry: &mut Registry, info: &Info) {
     gauge(registry, "etcd_server_proposals_applied_total", help, info.applied);
 
     storage(registry, info);
+    job(registry, info.job.as_ref());
 
     let help = "Time of the data in the last backup, in seconds since 1970; 0 if there is none";
     let last_backup = info.backups.last.map_or(0, to_seconds);
@@ -357,6 +368,22 @@ fn stat_field(stat: &str, number: usize) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_gauge_counts_the_alerts_of_every_cause() {
+        for &kind in AlertKind::ALL {
+            let mut registry = Registry::default();
+            alerts(&mut registry, &[kind, kind]);
+            let page = encode(&registry);
+
+            let (cause, severity) = (kind.as_str(), kind.severity().as_str());
+            let is_active = |line: &&str| line.starts_with("raft_kv") && !line.ends_with(" 0");
+            assert_eq!(
+                Vec::from_iter(page.lines().filter(is_active)),
+                [format!("raft_kv_alerts{{cause=\"{cause}\",severity=\"{severity}\"}} 2")]
+            );
+        }
+    }
 
     #[test]
     fn process_times_are_parsed_with_any_process_name() {

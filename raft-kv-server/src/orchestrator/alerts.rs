@@ -43,7 +43,8 @@ impl AlertService for EtcdApi {
 
         let read = || async {
             let mut alerts = stored.all().await?;
-            alerts.extend(client.unstored_alerts().await?);
+            alerts
+                .extend(client.alerts().await?.into_iter().filter(|alert| !alert.kind.is_stored()));
             let listed = alerts.into_iter().filter(|alert| all || alert.ended.is_none());
             Ok(ListAlertsResponse { alerts: listed.map(messages::alert).collect() })
         };

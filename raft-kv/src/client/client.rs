@@ -15,12 +15,13 @@ use raft_kv_remote::outgoing::content_of;
 use raft_kv_remote::renewal;
 use raft_kv_store::Command;
 use raft_kv_store::auth::refreshed;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, Rejection, Unknown};
 use raft_kv_types::{
     Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest,
     PutResponse, RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse,
     WatchRequest,
 };
+use tokio::time::timeout;
 
 use super::events::Events;
 use super::range_stream::RangeStream;
@@ -99,6 +100,8 @@ pub(crate) enum ClientBackend {
 pub struct Client {
     backend: Opaque<ClientBackend>,
     timeout: Duration,
+    /// Whether the caller has chosen the timeout. It then also limits the wait for a job.
+    is_timeout_explicit: bool,
     leader_timeout: Option<Duration>,
     /// The origin of the requests.
     pub(super) origin: RequestOrigin,
@@ -117,6 +120,7 @@ impl Client {
         Self {
             backend: Opaque::new(backend),
             timeout,
+            is_timeout_explicit: false,
             leader_timeout: None,
             origin: RequestOrigin::default(),
         }
@@ -190,9 +194,14 @@ impl Client {
     /// Returns this client with a different request timeout, which is capped at
     /// [`limits::MAX_TIMEOUT`]. A remote member also applies its own timeout. That is
     /// [`limits::DEFAULT_REQUEST_TIMEOUT`], or longer if the member has a longer election timeout.
+    ///
+    /// By default, a request that starts a job, such as a large delete or the revocation of a large
+    /// lease, waits for as long as the job runs. A timeout that you set here limits that wait too,
+    /// but does not stop the job.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(limits::MAX_TIMEOUT);
+        self.is_timeout_explicit = true;
         self
     }
 
@@ -247,7 +256,20 @@ impl Client {
     pub(crate) fn call(&self, call: Request) -> BoxFuture<'_, ServiceResult> {
         // Boxed, so that the caller's future is small and the handlers are compiled only in this
         // crate.
+        let may_start_job =
+            matches!(&call, Request::Command { command, .. } if command.must_apply_alone());
         match self.backend() {
+            ClientBackend::Local(here) if may_start_job && self.is_timeout_explicit => {
+                Box::pin(async move {
+                    let service = here.service()?;
+                    let response = service.call_as(&self.origin, call, self.timeout);
+                    let response = timeout(self.timeout + RESPONSE_MARGIN, response).await;
+                    response.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
+                })
+            }
+            ClientBackend::Remote(remote) if may_start_job && !self.is_timeout_explicit => {
+                Box::pin(remote.call_awaiting_job(self.add_reason(call), self.timeout))
+            }
             ClientBackend::Local(here) => Box::pin(async move {
                 let service = here.service()?;
                 service.call_as(&self.origin, call, self.timeout).await

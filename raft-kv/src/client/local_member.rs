@@ -4,12 +4,11 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
-use raft_kv_types::{AlarmKind, Alert, Caller, KeyDigest, Leadership, NodeId};
+use raft_kv_types::{AlarmKind, Alert, Caller, Leadership, NodeId};
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
@@ -150,6 +149,11 @@ impl LocalMember {
         self.here.leadership()
     }
 
+    /// The same as [`Node::watch_alerts`](crate::service::node::Node::watch_alerts).
+    pub fn watch_alerts(&self) -> watch::Receiver<Vec<Alert>> {
+        self.here.alerts.clone()
+    }
+
     /// Returns the alarms in this member's own state, without contacting other members.
     ///
     /// # Errors
@@ -179,21 +183,6 @@ impl LocalMember {
         Ok(self.here.service()?.member.controller_statuses())
     }
 
-    /// Returns the members whose keys differ from the other members' keys, each with the text of
-    /// its alert. Only the leader knows of them.
-    pub(crate) fn differing_members(&self) -> std::collections::BTreeMap<NodeId, String> {
-        self.here
-            .service()
-            .map(|service| service.member.differing_members.lock().clone())
-            .unwrap_or_default()
-    }
-
-    /// Returns the text of the alert if rollback points preserve nearly as much data as they can.
-    /// Only the leader knows this.
-    pub(crate) fn points_near_limit(&self) -> Option<String> {
-        self.here.service().ok()?.member.points_near_limit.lock().clone()
-    }
-
     /// Whether this member is a read replica. A replica is a learner in Raft, but it serves all
     /// requests.
     pub fn is_replica(&self) -> bool {
@@ -206,16 +195,6 @@ impl LocalMember {
     /// Fails if the member is shutting down or has stopped.
     pub async fn metrics(&self) -> Result<MemberMetrics, Error> {
         self.here.service()?.member.metrics().await
-    }
-
-    /// The failing background tasks of another member.
-    pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
-        self.here.service()?.member.failures_of(id).await
-    }
-
-    /// The keys of the earlier certificates that clients are using on the member `id`.
-    pub(crate) async fn earlier_keys_in_use_on(&self, id: NodeId) -> Result<Vec<KeyDigest>, Error> {
-        self.here.service()?.member.earlier_keys_in_use_on(id).await
     }
 
     /// Whether the certificate of `node` has been revoked, according to this member's own state.
@@ -231,14 +210,6 @@ impl LocalMember {
     pub(crate) fn set_counts(&self, counts: Option<raft_kv_orchestration::ObjectCounts>) {
         if let Ok(service) = self.here.service() {
             *service.member.fleet_counts.lock() = counts;
-        }
-    }
-
-    /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the
-    /// member has ended.
-    pub(crate) fn change_unstored_alerts(&self, change: impl FnOnce(&mut Vec<Alert>)) {
-        if let Ok(service) = self.here.service() {
-            change(&mut service.member.unstored_alerts.lock());
         }
     }
 
@@ -262,6 +233,24 @@ impl Node {
     /// unreadable; use [`orchestrator`](Self::orchestrator) instead.
     pub fn client(&self) -> Client {
         self.local().into()
+    }
+
+    /// Returns the cluster's active alerts, with the critical ones first, and notifies you whenever
+    /// they change. This is the list that [`Client::alerts`] returns, and it is available even
+    /// without a quorum. Once the member has stopped, the list no longer changes.
+    ///
+    /// ```no_run
+    /// # async fn example(node: raft_kv::Node) {
+    /// let mut alerts = node.watch_alerts();
+    /// while alerts.changed().await.is_ok() {
+    ///     for alert in alerts.borrow_and_update().iter() {
+    ///         println!("{}: {}", alert.kind.as_str(), alert.text);
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn watch_alerts(&self) -> watch::Receiver<Vec<Alert>> {
+        self.local().watch_alerts()
     }
 
     /// Returns the operations that are available only in this process, such as reading the member's

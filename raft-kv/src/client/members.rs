@@ -100,14 +100,16 @@ impl Client {
         self.send(call::Info).await.map(|(header, info)| (header, *info))
     }
 
-    /// Returns the alerts that the leader keeps only in memory, either because the cluster has no
-    /// workers or because it could not store them. This requires permission to read the stored
-    /// alerts.
+    /// Returns the cluster's active alerts, with the critical ones first.
+    ///
+    /// This works without a quorum, but the list may then contain only the alerts about the
+    /// responding member, and the stored alerts that it has. If the caller may not read the keys
+    /// below `_rk/e/`, the list has one alert for each cause, with a general text and no subject.
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn unstored_alerts(&self) -> Result<Vec<Alert>, Error> {
-        Ok(self.send(call::UnstoredAlerts).await?.1)
+    pub async fn alerts(&self) -> Result<Vec<Alert>, Error> {
+        Ok(self.send(call::Alerts).await?.1)
     }
 
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.

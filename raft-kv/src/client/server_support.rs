@@ -12,7 +12,7 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
-    AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
+    AlarmRequest, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
     MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, Revision, TransferCounts,
 };
 use tokio::sync::watch;
@@ -323,12 +323,6 @@ impl LocalMember {
     /// its own tasks.
     pub fn background_tasks(&self) -> BackgroundTasks {
         BackgroundTasks::new(self.here.tasks.clone())
-    }
-
-    /// The [`unstored_alerts`](Client::unstored_alerts) that this member holds. The list is empty
-    /// once the member has stopped.
-    pub fn alerts_in_memory(&self) -> Vec<Alert> {
-        self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
     /// The number of failed joins at this member since it started, by reason.

@@ -5,8 +5,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use raft_kv_types::Leadership;
 use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{Alert, Leadership};
 use tokio::sync::watch;
 
 use crate::member::health::background_tasks::TaskRegistry;
@@ -19,6 +19,7 @@ pub(crate) struct WeakService {
     ended: watch::Receiver<Option<Error>>,
     leadership: watch::Receiver<Leadership>,
     auth_changes: watch::Receiver<u64>,
+    pub(super) alerts: watch::Receiver<Vec<Alert>>,
     pub(super) tasks: Arc<TaskRegistry>,
     pub(super) freshness: Arc<Freshness>,
     pub(super) election_timeout: Duration,
@@ -33,6 +34,7 @@ impl WeakService {
             ended: runtime.ended(),
             leadership: runtime.leadership(),
             auth_changes: runtime.auth_changes(),
+            alerts: service.member.alerts.subscribe(),
             tasks: service.member.tasks.clone(),
             freshness: service.member.freshness.clone(),
             election_timeout: runtime.election_timeout(),

@@ -14,7 +14,7 @@ use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
+    CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
     TransferCounts,
 };
 use rand::RngCore;
@@ -24,6 +24,7 @@ use crate::member::consistency::Consistency;
 use crate::member::direct_gets::DirectGets;
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
+use crate::member::health::alert_list::AlertList;
 use crate::member::health::background_tasks::TaskRegistry;
 use crate::member::health::freshness::Freshness;
 use crate::member::network::other_members::OtherMembers;
@@ -32,6 +33,10 @@ use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a cluster does not [accept changes](MemberContext::accepts_changes) yet.
+pub(crate) const AWAITING_VOTERS: &str = "the cluster is new or restored, and accepts no changes \
+    until more of its members vote; start them with empty data directories";
 
 type ControllerObserver = Box<dyn Fn() -> Option<raft_kv_orchestration::ControllerStatus> + Send>;
 
@@ -71,11 +76,7 @@ pub(crate) struct MemberContext {
     pub(crate) keystore: Arc<Keystore>,
     /// The disk with its data directory.
     pub(crate) disk: Arc<DiskMonitor>,
-    /// On the leader: the text of the alert, while rollback points keep nearly as much as they can.
-    pub(crate) points_near_limit: Mutex<Option<String>>,
-    /// On the leader: the members whose keys differed at their last comparison, with the text of
-    /// the alert.
-    pub(crate) differing_members: Mutex<BTreeMap<NodeId, String>>,
+    pub(crate) alerts: AlertList,
     /// The controllers of the program that runs this member.
     pub(crate) controllers: Mutex<Vec<ControllerObserver>>,
     /// How far its state may be behind.
@@ -84,9 +85,6 @@ pub(crate) struct MemberContext {
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// The health of its background tasks.
     pub(crate) tasks: Arc<TaskRegistry>,
-    /// If this member leads: the alerts of a cluster that stores none, or those that could not be
-    /// stored.
-    pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
     /// If this member leads: the objects, tasks and workers that it has counted last.
     pub(crate) fleet_counts: Mutex<Option<raft_kv_orchestration::ObjectCounts>>,
     /// The nodes that keep their certificates current through this member.

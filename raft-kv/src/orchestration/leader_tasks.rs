@@ -1,4 +1,4 @@
-//! The background tasks for alerts and workers, which run while this member is the leader. In a
+//! The background tasks for workers and tasks, which run while this member is the leader. In a
 //! cluster without workers, they write nothing, so that only clients create revisions.
 
 use std::time::{Duration, Instant, SystemTime};
@@ -9,30 +9,36 @@ use raft_kv_orchestration::{Orchestrator, acquire_store_fence};
 use raft_kv_types::KeyFamily;
 
 use super::SystemClock;
-use super::alert_reconciler::AlertReconciler;
+use super::stored_alerts::AlertReconciler;
 use crate::cluster::RaftRole;
 use crate::limits::ALERT_CHECK_INTERVAL;
-use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
-use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
+use crate::{Client, Error, LocalMember, Node, RangeRequest, Revision, Term, WatchRequest};
 
 /// After counting the tasks, the leader pauses for this multiple of the time that counting took.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 
-/// Starts the tasks that do the leader's work whenever this member leads. They store the states of
-/// workers, raise and resolve alerts about the cluster, and count the tasks.
-pub fn start_leader_tasks(
+impl Node {
+    /// Starts the tasks that count the orchestrator's tasks and maintain the stored alerts whenever
+    /// this member leads.
+    pub(crate) fn start_orchestration_tasks(&mut self) {
+        let local = self.local();
+        let alerts = (local.clone(), AlertReconciler::new(local.clone()));
+        self.tasks.repeat("stored-alerts", alerts, |(local, reconciler)| {
+            check_alerts(local, reconciler).boxed()
+        });
+        self.tasks.repeat("task-counts", local, |local| count_tasks(local).boxed());
+    }
+}
+
+/// Starts the task that stores the states of workers whenever this member leads.
+pub fn start_worker_monitor(
     tasks: &mut BackgroundTasks,
     local: &LocalMember,
     settings: SessionSettings,
 ) {
-    let alerts = (local.clone(), AlertReconciler::new(local.clone()));
-    tasks
-        .repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
-
     let workers = WorkerMonitor { local: local.clone(), settings, monitor: None };
     tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
-    tasks.repeat("task-counts", local.clone(), |local| count_tasks(local).boxed());
 }
 
 /// If this member is the leader, runs the round that `work` returns for its term. The round is
@@ -60,13 +66,7 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     leadership.mark_unchanged();
 
     let check = |term| async move {
-        // Keep storing alerts after the last worker is removed, until that worker's alerts have
-        // been resolved.
-        if without_workers_at(local).await?.is_none() || checking.has_stored_alerts().await? {
-            checking.store(acquire_store_fence::<Client>(local, term, SystemTime::now())).await?;
-        } else {
-            checking.keep_in_memory().await?;
-        }
+        checking.reconcile(term).await?;
         Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };
 

@@ -31,6 +31,8 @@ use crate::member::disk::files::{failed, make_dir, remove_dir, unless_missing};
 
 /// The directories of a damaged member that are kept for inspection.
 const KEPT_DIRS: [&str; 2] = ["log", "state"];
+/// The file beside them that says what was damaged.
+const REPORT_FILE: &str = "report";
 /// The reason that is recorded for an excluded member.
 const EXCLUDED: &str = "a CA rotation has excluded this member, so its data cannot be trusted";
 /// The reason that is recorded for a member that has no room to catch up.
@@ -175,8 +177,20 @@ pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Resu
         unless_missing(moved).map_err(failed(&aside, "moving damaged files to it"))?;
     }
 
-    write_private(&aside.join("report"), format!("{}\n{}\n", damage.file, damage.why).as_bytes())?;
+    write_private(
+        &aside.join(REPORT_FILE),
+        format!("{}\n{}\n", damage.file, damage.why).as_bytes(),
+    )?;
     Ok(())
+}
+
+/// Whether the data directory still contains the damaged files of an earlier repair. The files of an
+/// excluded member do not count, because they say nothing about its disk. This may block.
+pub(crate) fn has_damaged_files(dir: &Path) -> bool {
+    let aside = dir.join(DAMAGED_DIR);
+    let was_excluded =
+        || fs::read_to_string(aside.join(REPORT_FILE)).is_ok_and(|why| why.contains(EXCLUDED));
+    aside.exists() && !was_excluded()
 }
 
 /// Stops the node as soon as a read finds damage, so that no more data is served. The next start

@@ -433,10 +433,15 @@ impl NodeRuntime {
         self.collected.clone()
     }
 
+    /// The index of the entry that started the running job, updated when a job begins or ends.
+    pub fn job_changes(&self) -> watch::Receiver<Option<raft_kv_types::Index>> {
+        self.job.clone()
+    }
+
     /// Waits until the current job, such as a large rollback, has finished on this member. Returns
     /// immediately if there is no job, and also returns if the member stops.
     pub async fn job_ended(&self) {
-        let mut job = self.job.clone();
+        let mut job = self.job_changes();
         if job.borrow_and_update().is_some() {
             let _ = job.changed().await;
         }

@@ -12,8 +12,8 @@ use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyFamily, KeyRange,
-    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
+    Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyRange, NodeId,
+    PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
 };
 
 use super::context::{Service, needs_connection};
@@ -27,6 +27,7 @@ use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::access::request_queue::{QueueTurn, RequestQueue};
+use crate::service::alerts;
 use crate::service::handlers::ranges::LargeRange;
 use crate::service::handlers::secret_objects::{open_secret, seal_secret};
 use crate::service::handlers::{
@@ -234,7 +235,8 @@ impl Service {
 
             // Maintenance
             Info => self.info(origin).await,
-            UnstoredAlerts => self.unstored_alerts(origin).await,
+            Alerts => alerts::list(member, &origin.caller).await,
+            ExchangeAlerts(received) => alerts::receive(member, origin, received),
             AskLeader => self.leader_report(origin).await,
             Alarm(request) => maintenance::alarm(member, origin, request, timeout).await,
             HashKv(revision) => maintenance::hash_kv(member, origin, revision, timeout).await,
@@ -291,19 +293,8 @@ impl Service {
     }
 
     async fn info(&self, origin: &RequestOrigin) -> ServiceResult {
-        let scrub = *self.scrub_status.lock();
-        info::info(&self.member, &origin.caller, scrub, self.memory).await
-    }
-
-    /// Returns the alerts that the leader keeps only in memory. Reading them requires the same
-    /// permission as reading the stored alerts.
-    async fn unstored_alerts(&self, origin: &RequestOrigin) -> ServiceResult {
-        let stored = KeyFamily::Alert.keys();
-        self.member
-            .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&stored)))??;
-
-        let alerts = self.member.alerts_of_leader().await?;
-        Ok((self.member.current_header()?, Response::Alerts(alerts)))
+        let info = info::info(self, &origin.caller).await?;
+        Ok((self.member.header(info.revision), Response::Info(Box::new(info))))
     }
 
     async fn leader_report(&self, origin: &RequestOrigin) -> ServiceResult {

@@ -1,6 +1,7 @@
 //! Handles requests to a member, from its own process and over QUIC. [`Node`](node::Node) runs it.
 
 pub(crate) mod access;
+pub(crate) mod alerts;
 pub(crate) mod connection;
 pub(crate) mod context;
 pub(crate) mod dispatch;

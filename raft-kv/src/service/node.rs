@@ -37,7 +37,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Dropping it without calling [`shutdown`](Self::shutdown) has the same effect as a crash. No data
 /// is lost, but the other members notice only after a timeout.
 pub struct Node {
-    pub(super) tasks: BackgroundTasks,
+    pub(crate) tasks: BackgroundTasks,
     pub(super) service: Arc<Service>,
     pub(super) endpoint: Endpoint,
     /// The external requests that are being served.

@@ -7,12 +7,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::Notify;
 
-use super::support::{cluster, eventually, new_client, shut_down, until};
-use crate::certificates::IssuedFor;
-use crate::member::health::alerts::ALERTS_TASK;
-use crate::orchestration::AlertKind;
-use crate::orchestration::leader_tasks::start_leader_tasks;
-use crate::orchestration::session::SessionSettings;
+use super::support::{alerts_of, cluster, shut_down, until};
+use crate::monitoring::AlertKind;
 use crate::serving::{BackgroundTasks, NextRound, TaskError};
 use crate::{Error, Node, Rejection, Stopped};
 
@@ -25,26 +21,18 @@ fn hang(tasks: &mut BackgroundTasks, name: &'static str) -> Arc<Notify> {
     release
 }
 
-/// The subjects of the leader's active alerts for background tasks, as `node` gets them.
-async fn alerts(node: &Node) -> Vec<String> {
-    let mut alerts = node.client().unstored_alerts().await.unwrap_or_default();
-    alerts.retain(|alert| alert.kind == AlertKind::BackgroundTaskFailing && alert.ended.is_none());
-    let mut subjects: Vec<String> = alerts.into_iter().map(|alert| alert.subject).collect();
-    subjects.sort();
-    subjects
+/// The subjects of the active alerts for background tasks, as `node` lists them.
+fn alerts(node: &Node) -> Vec<String> {
+    let alerts = alerts_of(node, AlertKind::BackgroundTaskFailing);
+    alerts.into_iter().map(|alert| alert.subject).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes = cluster(dir.path(), &["a", "b"]).await;
-    let (node, mut all) = (&nodes[1], Vec::new());
-    for local in nodes.iter().map(Node::local) {
-        let mut tasks = local.background_tasks();
-        start_leader_tasks(&mut tasks, &local, SessionSettings::default());
-        all.push(tasks);
-    }
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let (leader, node) = (&nodes[0], &nodes[1]);
     let mut tasks = node.local().background_tasks();
     let release = hang(&mut tasks, "hangs");
     tasks.repeat("fails", (), |()| async { Err(TaskError::Other("a reason".into())) }.boxed());
@@ -57,45 +45,15 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
         names.iter().map(|name| format!("{}/{name}", node.id())).collect::<Vec<_>>()
     };
     let reported = subjects(&["ends", "fails", "hangs", "idles"]);
-    until("the leader raises the alerts", async || alerts(node).await == reported).await;
-    // A client that may read the stored alerts gets these from any member.
-    for member in &nodes {
-        let client = new_client(member, member.name(), IssuedFor::Anyone).await;
-        assert!(
-            client
-                .unstored_alerts()
-                .await
-                .unwrap()
-                .iter()
-                .any(|alert| alert.subject == reported[0])
-        );
-    }
+    until("the leader lists the alerts", async || alerts(leader) == reported).await;
     let failures = node.client().info().await.unwrap().1.background_failures;
     assert!(
         failures.iter().any(|failure| failure.task == "fails" && failure.why == "a reason"),
         "{failures:?}"
     );
-    assert!(node.local().metrics().await.unwrap().background_tasks.contains(&("hangs", true)));
 
     release.notify_one();
-    until("the alert ends", async || alerts(node).await == subjects(&["ends", "fails", "idles"]))
-        .await;
-
-    nodes.remove(0).shutdown().await.unwrap();
-    let client = nodes[0].client().with_timeout(Duration::from_secs(1));
-    until("missing alerts are an error", async || client.unstored_alerts().await.is_err()).await;
-    shut_down(nodes).await;
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn failure_of_the_task_for_alerts_is_an_alert() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = cluster(dir.path(), &["a"]).await;
-    let mut tasks = nodes[0].local().background_tasks();
-    hang(&mut tasks, ALERTS_TASK);
-    let subject = eventually("there is an alert", async || alerts(&nodes[0]).await.pop()).await;
-    assert_eq!(subject, format!("{}/alerts", nodes[0].id()));
+    until("the alert ends", async || alerts(leader) == subjects(&["ends", "fails", "idles"])).await;
     shut_down(nodes).await;
 }
 

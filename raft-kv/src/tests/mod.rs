@@ -1,6 +1,7 @@
 //! Tests with several members in one process, using real QUIC connections and RocksDB. Set
 //! `RUST_LOG=info` to see their logs.
 
+mod alerts;
 mod archive;
 mod background_tasks;
 mod backup;

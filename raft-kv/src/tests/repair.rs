@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::support::{
-    cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader,
-    wait_for_voters,
+    alerts_of, cluster, config, eventually, make_leader, open, raised, shut_down, tuning, until,
+    value, wait_for_leader, wait_for_voters,
 };
 use crate::certificates::credentials_of;
 use crate::config::Overrides;
+use crate::monitoring::AlertKind;
 use crate::repair::{Severity, check_data_dir};
 use crate::{Client, Error, Node, RangeRequest, StartError};
 
@@ -416,8 +417,7 @@ async fn a_member_with_another_value_is_named() {
     use raft_kv_store::{StateBatch, StateStore, Table};
 
     let dir = tempfile::tempdir().unwrap();
-    let often = tuning().compare_every(Duration::from_millis(100));
-    let nodes = super::support::cluster_with(dir.path(), &["a", "b", "c"], &often).await;
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     nodes[0].client().put("k", "good").await.unwrap();
     assert_eq!(value(&nodes[2].client(), "k").await.unwrap(), "good");
     let state = nodes[2].service().member.runtime.state();
@@ -428,13 +428,17 @@ async fn a_member_with_another_value_is_named() {
     let write = |record| {
         state.write(StateBatch { writes: vec![(Table::Live, "k".into(), Some(record))] }).unwrap()
     };
-    let differing =
-        || Vec::from_iter(nodes.iter().flat_map(|node| node.local().differing_members()));
+
+    // Each new leader compares the members, without waiting for the usual interval.
     write(evil.into());
-    until("the member is named", async || !differing().is_empty()).await;
-    let [(id, text)] = &differing()[..] else { panic!("{:?}", differing()) };
-    assert!(*id == nodes[2].id() && text.contains("`raft-kv member rm c`"), "{text}");
+    make_leader(&nodes[0].client(), &nodes[1]).await;
+    let alert = raised(&nodes[1], AlertKind::DataDiffers).await;
+    assert_eq!(alert.subject, nodes[2].id().to_string());
+    assert!(alert.text.contains("`raft-kv member rm c`"), "{alert:?}");
+
     write(good);
-    until("it agrees again", async || differing().is_empty()).await;
+    make_leader(&nodes[0].client(), &nodes[0]).await;
+    until("it agrees again", async || alerts_of(&nodes[1], AlertKind::DataDiffers).is_empty())
+        .await;
     shut_down(nodes).await;
 }

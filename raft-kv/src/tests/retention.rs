@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use raft_kv_store::{StateView, Table};
 
-use super::support::{bytes_below, cluster, make_leader, new_client, shut_down, until};
+use super::support::{bytes_below, cluster, make_leader, new_client, raised, shut_down, until};
 use crate::backups::ArchivePlan;
 use crate::certificates::IssuedFor;
 use crate::history::{NewPoint, Retention};
 use crate::limits::{MIN_HISTORY_BYTES, MIN_POINT_BYTES};
+use crate::monitoring::AlertKind;
 use crate::{DeleteRequest, KeyRange, PutRequest, Txn, TxnOp, WatchRequest};
 
 /// The values are so short that the Raft thread usually applies them itself.
@@ -88,7 +89,7 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     let fitting = MIN_POINT_BYTES >> 20;
 
     add_points(0..fitting).await;
-    until("there is an alert", async || nodes[0].local().points_near_limit().is_some()).await;
+    raised(&nodes[0], AlertKind::PointsNearLimit).await;
     assert_eq!(oldest().await, "p00");
 
     // The newest point keeps nothing yet.

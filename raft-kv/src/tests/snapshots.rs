@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster_with, config, eventually, free_space, join, make_leader, retried, tuning, until, value,
-    voters, wait_for_voters,
+    cluster_with, config, eventually, free_space, join, make_leader, raised, retried, tuning,
+    until, value, voters, wait_for_voters,
 };
 use crate::config::{LogRetention, Overrides};
+use crate::monitoring::AlertKind;
 use crate::monitoring::{CatchUpProblem, TransferStatus};
-use crate::orchestration::alert_reconciler::AlertReconciler;
 use crate::{Client, Node, NodeId, Tuning};
 
 /// Size of each value in bytes. The values can't be compressed.
@@ -168,13 +168,8 @@ async fn a_snapshot_waits_for_free_disk_space() {
             .await;
 
     // The state has 4 MiB.
-    let mut reconciler = AlertReconciler::new(nodes[0].local());
-    until("an alert names the cause", async || {
-        reconciler.keep_in_memory().await.unwrap();
-        let alerts = nodes[0].local().unstored_alerts().await.unwrap();
-        alerts.iter().any(|alert| alert.text.contains("cannot catch up: its disk has 3 MiB free"))
-    })
-    .await;
+    let alert = raised(&nodes[0], AlertKind::MemberLagging).await;
+    assert!(alert.text.contains("cannot catch up: its disk has 3 MiB free"), "{alert:?}");
 
     assert_eq!(voters(&nodes[0].client()).await, 1);
     assert!(nodes[0].local().local_snapshots().unwrap().sent < 1 << 20, "no data was accepted");

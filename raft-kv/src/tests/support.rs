@@ -12,6 +12,7 @@ use test_kit::free_addr;
 use crate::certificates::IssuedFor;
 use crate::cluster::MemberRole;
 use crate::config::{FreeSpace, Overrides};
+use crate::monitoring::{Alert, AlertKind};
 use crate::{Client, Config, Credentials, Error, Node, PutRequest, Role, Tuning};
 
 pub fn tuning() -> Tuning {
@@ -76,6 +77,16 @@ pub async fn committed(client: &Client) -> u64 {
 pub async fn voters(client: &Client) -> usize {
     let members = client.members().await.map(|(_, members)| members).unwrap_or_default();
     members.iter().filter(|member| member.role == MemberRole::Voter).count()
+}
+
+/// The active alerts with the cause `kind`, as `node` lists them.
+pub fn alerts_of(node: &Node, kind: AlertKind) -> Vec<Alert> {
+    node.watch_alerts().borrow().iter().filter(|alert| alert.kind == kind).cloned().collect()
+}
+
+/// Waits until `node` lists an alert with the cause `kind`, and returns it.
+pub async fn raised(node: &Node, kind: AlertKind) -> Alert {
+    eventually(kind.as_str(), async || alerts_of(node, kind).pop()).await
 }
 
 pub fn put(key: &str, value: &str) -> PutRequest {

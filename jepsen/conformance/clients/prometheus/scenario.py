@@ -130,14 +130,15 @@ def main(query):
     def difference(*expected):
         # This cluster is never backed up.
         expected = ("RaftKvNoRecentBackup", *expected)
-        active = {alert["labels"]["alertname"] for alert in query("alerts")["alerts"]}
+        labels = [alert["labels"] for alert in query("alerts")["alerts"]]
+        active = {" ".join(filter(None, [each["alertname"], each.get("cause")])) for each in labels}
         return {name for name in active if not SPEED.search(name)} ^ set(expected)
 
     until("no alerts", difference)
     done.set()
     user.join()
     os.kill(int(os.environ["KILL"]), signal.SIGKILL)
-    member_down = ("etcdMembersDown", "RaftKvMemberDown", "RaftKvMemberUnreachable")
+    member_down = ("etcdMembersDown", "RaftKvAlert member-down", "RaftKvMemberUnreachable")
     until("only the alerts for the killed member", lambda: difference(*member_down))
     print("ok alerts")
 

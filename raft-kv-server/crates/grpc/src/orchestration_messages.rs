@@ -375,56 +375,17 @@ pub fn nodes_changed(step: ChangeStep) -> WatchNodesResponse {
 /// # Errors
 /// [`Rejection::Invalid`] for an unknown number.
 pub fn to_cause(cause: i32) -> Read<AlertKind> {
-    Ok(match AlertCause::try_from(cause) {
-        Ok(AlertCause::NoCapacity) => AlertKind::NoCapacity,
-        Ok(AlertCause::NodeDown) => AlertKind::NodeDown,
-        Ok(AlertCause::MemberLagging) => AlertKind::MemberLagging,
-        Ok(AlertCause::CertificateExpires) => AlertKind::CertificateExpires,
-        Ok(AlertCause::DiskLow) => AlertKind::DiskLow,
-        Ok(AlertCause::MemberDown) => AlertKind::MemberDown,
-        Ok(AlertCause::CaRotationBlocked) => AlertKind::CaRotationBlocked,
-        Ok(AlertCause::QuotaNearlyReached) => AlertKind::QuotaNearlyReached,
-        Ok(AlertCause::BackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
-        Ok(AlertCause::PointsNearLimit) => AlertKind::PointsNearLimit,
-        Ok(AlertCause::DataDiffers) => AlertKind::DataDiffers,
-        Ok(AlertCause::ControllerFailing) => AlertKind::ControllerFailing,
-        Ok(AlertCause::CrashLoop) => AlertKind::CrashLoop,
-        Ok(AlertCause::WorkersUnreachable) => AlertKind::WorkersUnreachable,
-        Ok(AlertCause::IndexConflict) => AlertKind::IndexConflict,
-        Ok(AlertCause::BackupOutdated) => AlertKind::BackupOutdated,
-        Ok(AlertCause::WorkerUnhealthy) => AlertKind::WorkerUnhealthy,
-        Ok(AlertCause::DuplicateWorker) => AlertKind::DuplicateWorker,
-        Ok(AlertCause::BackupOverdue) => AlertKind::BackupOverdue,
-        Ok(AlertCause::Unspecified) => return Err(missing("cause")),
-        Err(_) => return Err(unknown_value("cause", cause)),
-    })
+    if cause == AlertCause::Unspecified as i32 {
+        return Err(missing("cause"));
+    }
+    let kind = AlertKind::ALL.iter().find(|kind| self::cause(**kind) as i32 == cause);
+    kind.copied().ok_or_else(|| unknown_value("cause", cause))
 }
 
-/// The cause of an alert as a message.
+/// The cause of an alert as a message. For example, `member-down` is `ALERT_CAUSE_MEMBER_DOWN`.
 pub fn cause(kind: AlertKind) -> AlertCause {
-    match kind {
-        AlertKind::NoCapacity => AlertCause::NoCapacity,
-        AlertKind::NodeDown => AlertCause::NodeDown,
-        AlertKind::MemberLagging => AlertCause::MemberLagging,
-        AlertKind::CertificateExpires => AlertCause::CertificateExpires,
-        AlertKind::DiskLow => AlertCause::DiskLow,
-        AlertKind::MemberDown => AlertCause::MemberDown,
-        AlertKind::CaRotationBlocked => AlertCause::CaRotationBlocked,
-        AlertKind::QuotaNearlyReached => AlertCause::QuotaNearlyReached,
-        AlertKind::BackgroundTaskFailing => AlertCause::BackgroundTaskFailing,
-        AlertKind::PointsNearLimit => AlertCause::PointsNearLimit,
-        AlertKind::DataDiffers => AlertCause::DataDiffers,
-        AlertKind::ControllerFailing => AlertCause::ControllerFailing,
-        AlertKind::CrashLoop => AlertCause::CrashLoop,
-        AlertKind::WorkersUnreachable => AlertCause::WorkersUnreachable,
-        AlertKind::IndexConflict => AlertCause::IndexConflict,
-        AlertKind::BackupOutdated => AlertCause::BackupOutdated,
-        AlertKind::WorkerUnhealthy => AlertCause::WorkerUnhealthy,
-        AlertKind::DuplicateWorker => AlertCause::DuplicateWorker,
-        AlertKind::BackupOverdue => AlertCause::BackupOverdue,
-        // A test ensures that every kind is listed above.
-        _ => AlertCause::Unspecified,
-    }
+    let name = format!("ALERT_CAUSE_{}", kind.as_str().replace('-', "_").to_uppercase());
+    AlertCause::from_str_name(&name).unwrap_or(AlertCause::Unspecified)
 }
 
 /// An alert as a message.
@@ -437,6 +398,7 @@ pub fn alert(alert: Alert) -> AlertRecord {
         last: time(alert.last),
         count: alert.count,
         ended: alert.ended.map_or(0, time),
+        severity: alert.kind.severity().as_str().to_owned(),
     }
 }
 
@@ -448,7 +410,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_alert_has_a_cause() {
-        for kind in AlertKind::ALL {
+        for &kind in AlertKind::ALL {
             assert_ne!(cause(kind), AlertCause::Unspecified, "{kind:?}");
         }
     }

@@ -78,6 +78,8 @@ pub struct PendingRequests {
     queue: VecDeque<Ticket>,
     /// Requests whose attempt was declined. They are queued again at the next tick.
     declined_tickets: Vec<Ticket>,
+    /// The last request that started a job.
+    job_ticket: Option<Ticket>,
     bytes: usize,
     failed: u64,
 }
@@ -94,6 +96,7 @@ impl PendingRequests {
             deadlines: BTreeSet::new(),
             queue: VecDeque::new(),
             declined_tickets: Vec::new(),
+            job_ticket: None,
             bytes: 0,
             failed: 0,
         }
@@ -219,10 +222,22 @@ impl PendingRequests {
 
     /// Notes that the attempt has started a job, so the request keeps waiting for the job's result.
     pub fn job_started(&mut self, request: &RequestId) {
-        let waiting = self.ticket_of(request).and_then(|ticket| self.requests.get_mut(&ticket));
-        if let Some(attempt) = waiting.and_then(|waiting| waiting.attempt.as_mut()) {
-            attempt.has_started_job = true;
-        }
+        let Some(ticket) = self.ticket_of(request) else { return };
+        let waiting = self.requests.get_mut(&ticket).expect("every attempt has a request");
+        waiting.attempt.as_mut().expect("listed under its attempt").has_started_job = true;
+        self.job_ticket = Some(ticket);
+    }
+
+    /// Postpones the deadline of the request that started the running job. If that request timed
+    /// out, its client would retry an operation that is going to succeed, and be told that the
+    /// lease or the keys do not exist.
+    fn postpone_job_deadline(&mut self, now: Duration) {
+        let Some(ticket) = self.job_ticket else { return };
+        let Some(waiting) = self.requests.get_mut(&ticket) else { return };
+
+        self.deadlines.remove(&(waiting.deadline, ticket));
+        waiting.deadline = waiting.deadline.max(now + limits::DEFAULT_REQUEST_TIMEOUT);
+        self.deadlines.insert((waiting.deadline, ticket));
     }
 
     /// Notes that the attempt was not proposed, so the request is retried at the next tick.
@@ -303,6 +318,11 @@ impl PendingRequests {
     /// with their errors. `no_leader` determines the error for a request without an attempt.
     pub fn tick(&mut self, now: Duration, no_leader: bool) -> Vec<(Ticket, Error)> {
         self.wake();
+
+        // Without a leader, this member may never see the job end.
+        if !no_leader {
+            self.postpone_job_deadline(now);
+        }
 
         let mut late = Vec::new();
         while let Some(&(deadline, ticket)) = self.deadlines.first() {
@@ -539,6 +559,20 @@ mod tests {
         pending.term_applied(4);
         assert!(!pending.has_queued());
         assert_eq!(pending.finish(&request), Some(1));
+    }
+
+    #[test]
+    fn a_request_that_started_a_job_times_out_only_without_a_leader() {
+        let mut pending = PendingRequests::new(ME, BOOT);
+        pending.add(local_request(1, 5)).unwrap();
+        let request = attempt(&mut pending, 3);
+        pending.job_started(&request);
+
+        let mut tick = |seconds, no_leader| pending.tick(Duration::from_secs(seconds), no_leader);
+        assert_eq!(tick(600, false), vec![]);
+        // An election does not end the wait.
+        assert_eq!(tick(603, true), vec![]);
+        assert_eq!(tick(610, true), vec![(1, Error::Unknown(Unknown::Deadline))]);
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use raft_kv_orchestration::ObjectCounts;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    BackupStatus, CatchUpProblem, ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision,
-    RollbackProgress, Term, TransferCounts, Usage, wire_report,
+    BackupStatus, CatchUpProblem, ClusterId, ClusterVersion, Index, JobProgress, MemberKind,
+    NodeId, Revision, Term, TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
 
@@ -65,6 +65,8 @@ pub struct Info {
     pub disk_low: Vec<NodeId>,
     /// Whether the cluster rejects new data, because too few voters have their reserve free.
     pub disk_full: bool,
+    /// Why the cluster rejects new data, if it does according to this member's state.
+    pub write_refusal: Option<String>,
     /// Snapshots sent, received and in progress.
     #[serde(skip)]
     pub snapshots: TransferCounts,
@@ -90,8 +92,8 @@ pub struct Info {
     /// The memory that the member may use, in bytes: either its setting or the default for its
     /// machine.
     pub memory: u64,
-    /// The rollback that is running, if any, as far as this member has applied it.
-    pub rollback: Option<RollbackProgress>,
+    /// The job that is running, such as a large rollback, as far as this member has applied it.
+    pub job: Option<JobProgress>,
     /// The cluster's backups, as far as this member has applied their reports.
     pub backups: BackupStatus,
 }
@@ -120,6 +122,7 @@ wire_report!(Info + Default {
     disk_free,
     disk_low,
     disk_full,
+    write_refusal,
     snapshots,
     scrub,
     log_first,
@@ -130,7 +133,7 @@ wire_report!(Info + Default {
     supported_version,
     kind,
     memory,
-    rollback,
+    job,
     backups,
 });
 

@@ -1,5 +1,5 @@
-//! Alerts for operators. They are stored in the cluster, so that they survive restarts, and their
-//! number is limited.
+//! Alerts about workers, tasks and objects. They are stored in the cluster, so that they survive
+//! restarts, and their number is limited.
 //!
 //! There is one alert for each kind and subject. Raising it again increases its count. Resolving it
 //! marks it as ended, but it remains readable. When the limit is reached, resolved alerts are
@@ -14,13 +14,12 @@ use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnO
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
-use crate::txn_builder::ReadConsistency;
 use crate::{Fence, fence, layout};
 
 /// Maximum number of attempts if other writers interfere.
 const MAX_ATTEMPTS: usize = 8;
 
-/// The alerts of a cluster.
+/// The stored alerts of a cluster, which are about its workers, tasks and objects.
 ///
 /// The module `raft_kv::orchestration` has an example.
 #[derive(Clone, Debug)]
@@ -46,8 +45,9 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     /// [`MAX_ALERTS`], the oldest are deleted, starting with resolved alerts.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if the subject or text is too long, [`Rejection::Fenced`] for a
-    /// former leader, and errors of the store.
+    /// [`Rejection::Invalid`] if the subject or text is too long, or if alerts of this kind are not
+    /// [stored](AlertKind::is_stored). [`Rejection::Fenced`] for a former leader, and errors of the
+    /// store.
     pub async fn raise(&self, kind: AlertKind, subject: &str, text: &str) -> Result<(), Error> {
         bounded("subject", subject, MAX_SUBJECT_BYTES)?;
         bounded("text", text, MAX_ALERT_TEXT_BYTES)?;
@@ -137,41 +137,15 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn all(&self) -> Result<Vec<Alert>, Error> {
-        let mut all: Vec<Alert> = self
-            .read_stored(ReadConsistency::Linearizable)
-            .await?
-            .into_iter()
-            .map(|(_, alert)| alert)
-            .collect();
+        let stored = self.read_stored().await?;
+        let mut all: Vec<Alert> = stored.into_iter().map(|(_, alert)| alert).collect();
         all.sort_by(|a, b| (a.last, a.kind, &a.subject).cmp(&(b.last, b.kind, &b.subject)));
         Ok(all)
     }
 
-    /// Counts the active alerts of each kind in the local state. This works without a leader, as
-    /// metrics require.
-    ///
-    /// # Errors
-    /// Errors of the store.
-    pub async fn active_locally(&self) -> Result<BTreeMap<AlertKind, u64>, Error> {
-        let mut open: BTreeMap<AlertKind, u64> =
-            AlertKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
-        for (_, alert) in self.read_stored(ReadConsistency::Serializable).await? {
-            if alert.ended.is_none() {
-                *open.entry(alert.kind).or_default() += 1;
-            }
-        }
-        Ok(open)
-    }
-
     /// Returns the stored alerts. Values that can't be decoded are ignored.
-    async fn read_stored(
-        &self,
-        consistency: ReadConsistency,
-    ) -> Result<Vec<(KeyValue, Alert)>, Error> {
-        let range = layout::alerts();
-        let serializable = consistency == ReadConsistency::Serializable;
-        let request = RangeRequest { range, serializable, ..Default::default() };
-        let (_, found) = self.store.range(request).await?;
+    async fn read_stored(&self) -> Result<Vec<(KeyValue, Alert)>, Error> {
+        let (_, found) = self.store.range(RangeRequest::new(layout::alerts())).await?;
         let read = |kv: KeyValue| Alert::from_bytes(kv.value.clone()).ok().map(|alert| (kv, alert));
         Ok(found.kvs.into_iter().filter_map(read).collect())
     }
@@ -184,9 +158,18 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         subject: &str,
         change: impl Fn(Option<&Alert>) -> Option<Alert>,
     ) -> Result<(), Error> {
+        if !kind.is_stored() {
+            let why = format!(
+                "the members raise and end {} themselves; use a cause that is about workers, tasks \
+                 or objects",
+                kind.as_str()
+            );
+            return Err(Rejection::invalid("cause", why).into());
+        }
+
         let key = layout::alert(kind, subject);
         for _ in 0..MAX_ATTEMPTS {
-            let stored = self.read_stored(ReadConsistency::Linearizable).await?;
+            let stored = self.read_stored().await?;
             let old = stored.iter().find(|(kv, _)| kv.key == key);
             let Some(new) = change(old.map(|(_, alert)| alert)) else { return Ok(()) };
 
@@ -306,11 +289,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_texts_and_former_leaders_are_rejected() {
+    async fn long_texts_computed_causes_and_former_leaders_are_rejected() {
         let (world, alerts) = ring();
         let long = "x".repeat(MAX_ALERT_TEXT_BYTES + 1);
         assert!(alerts.raise(AlertKind::NoCapacity, &long, "").await.is_err());
         assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
+        assert!(alerts.raise(AlertKind::MemberDown, "a", "").await.is_err());
         let stale = alerts.clone().fenced(Fence::acquire(&world, "test", 1).await.unwrap());
         Fence::acquire(&world, "test", 2).await.unwrap();
         let error = stale.raise(AlertKind::NoCapacity, "a", "").await;

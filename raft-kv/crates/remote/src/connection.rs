@@ -17,7 +17,7 @@ use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv_types::{Header, Member, Role};
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::outgoing::{decode_response, unexpected};
 
@@ -39,6 +39,8 @@ const MEMBERS_FAILURES: u64 = 3;
 /// If a lease renewal gets no response within this time, it is sent to the next endpoint. The
 /// timeout doubles with each attempt.
 const LEASE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often a request that has outlasted its timeout checks whether its job is still running.
+const JOB_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The total size of the requests in flight, in units of [`SENT_UNIT_BYTES`]. The rest of a burst
@@ -115,6 +117,13 @@ struct Retries {
     has_alternative: bool,
     /// The number of members that were lagging or paused. Each endpoint is asked only once.
     lagging: usize,
+}
+
+/// What a request does if it has been sent, but has no response when its time is up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtDeadline {
+    GiveUp,
+    AwaitJob,
 }
 
 impl Retries {
@@ -335,6 +344,21 @@ impl RemoteConnection {
 
     /// Sends a request and waits for its single response.
     pub async fn call(&self, call: Request, timeout: Duration) -> ServiceResult {
+        self.call_with(call, timeout, AtDeadline::GiveUp).await
+    }
+
+    /// Like [`call`](Self::call), for a request that may start a job, such as a large delete. Once
+    /// the request has been sent, it does not time out while the member reports a running job.
+    pub async fn call_awaiting_job(&self, call: Request, timeout: Duration) -> ServiceResult {
+        self.call_with(call, timeout, AtDeadline::AwaitJob).await
+    }
+
+    async fn call_with(
+        &self,
+        call: Request,
+        timeout: Duration,
+        at_deadline: AtDeadline,
+    ) -> ServiceResult {
         let deadline = Instant::now() + timeout;
         let repeatable = call.policy().effect != Effect::Write;
         let request = call.to_bytes();
@@ -367,20 +391,29 @@ impl RemoteConnection {
                 };
 
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
-            let response =
-                timeout_at(attempt_end, self.ask(&connection, &request, repeatable)).await;
+            let timed_out = async {
+                sleep_until(attempt_end).await;
+                if at_deadline == AtDeadline::AwaitJob {
+                    job_ended(&connection).await;
+                }
+            };
+            let response = tokio::select! {
+                biased;
+                response = self.ask(&connection, &request, repeatable) => Some(response),
+                () = timed_out => None,
+            };
             drop(in_progress);
 
             let next = match response {
-                Ok(Ok(bytes)) => {
+                Some(Ok(bytes)) => {
                     retries.after_response(decode_response(bytes), self.endpoints.lock().len())
                 }
-                Ok(Err(error)) => retries.after_lost_connection(error),
-                Err(_) if attempt_end < deadline => {
+                Some(Err(error)) => retries.after_lost_connection(error),
+                None if attempt_end < deadline => {
                     attempt_timeout *= 2;
                     AfterAttempt::Retry(Error::NotDone(NotDone::Deadline))
                 }
-                Err(_) => retries.after_deadline(),
+                None => retries.after_deadline(),
             };
             match next {
                 AfterAttempt::Return(result) => return result,
@@ -427,7 +460,7 @@ impl RemoteConnection {
         let leaderless = async {
             let mut since = None;
             while since.is_none_or(|since: Instant| since.elapsed() < limit) {
-                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+                sleep(LEADER_CHECK_INTERVAL).await;
                 // A member responds to this request from its local state, so it works without a
                 // leader.
                 let response = self.call(Request::Info, timeout).await;
@@ -450,7 +483,7 @@ impl RemoteConnection {
         if Instant::now() + pause >= deadline {
             return Err(error);
         }
-        tokio::time::sleep(pause).await;
+        sleep(pause).await;
         Ok(())
     }
 
@@ -503,7 +536,7 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
         let mut known = Vec::new();
         let mut failures = 0_u64;
         loop {
-            tokio::time::sleep(MEMBERS_INTERVAL).await;
+            sleep(MEMBERS_INTERVAL).await;
             let Some(remote) = remote.upgrade() else { return };
 
             match remote.call(Request::Members, DEFAULT_REQUEST_TIMEOUT).await {
@@ -555,6 +588,22 @@ async fn ask(connection: &MemberConnection, request: &bytes::Bytes) -> Result<by
     stream.finish();
     let response = stream.next().await;
     response.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))
+}
+
+/// Completes once the member no longer reports a running job, and the job's result has had time to
+/// arrive.
+async fn job_ended(connection: &MemberConnection) {
+    let request = Request::Info.to_bytes();
+    let has_job = async || {
+        let response = timeout(DEFAULT_REQUEST_TIMEOUT, ask(connection, &request)).await;
+        let Ok(Ok(bytes)) = response else { return false };
+        matches!(decode_response(bytes), Ok((_, Response::Info(info))) if info.job.is_some())
+    };
+
+    while has_job().await {
+        sleep(JOB_CHECK_INTERVAL).await;
+    }
+    sleep(JOB_CHECK_INTERVAL).await;
 }
 
 /// Sends a request with a streamed response, and returns the stream and its first message.

@@ -33,7 +33,7 @@ pub use crate::history::retention::{
 };
 pub use crate::history::retention_record::RetentionRecord;
 use crate::history::{key_history, undo};
-pub use crate::job::record::running_rollback;
+pub use crate::job::record::running_job;
 use crate::job::record::{Job, has_staged_changes};
 use crate::kv::count_cache::CachedCount;
 pub use crate::kv::fences::count as fence_count;
@@ -50,7 +50,9 @@ pub use crate::members::epoch::epoch;
 pub use crate::members::forming;
 pub use crate::members::incarnations::incarnations;
 pub use crate::members::kinds::kinds;
-pub use crate::quota::active_alarms::{alarms, check_read, is_space_low, low_disks};
+pub use crate::quota::active_alarms::{
+    alarms, blocking_alarm, check_read, is_space_low, low_disks,
+};
 pub use crate::quota::alarm::needs_space;
 pub use crate::quota::live_usage::{recount, usage};
 pub use crate::tables::format::separate_value;

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
 //! | [`footprint`] | the memory that a key and its value take |
-//! | `history`, `points` | authors, differences, undo and rollback points |
+//! | `history`, `points`, `job` | authors, differences, undo, rollback points, and the progress of jobs |
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `member_kind`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
@@ -41,6 +41,7 @@ pub mod error;
 pub mod footprint;
 pub mod histogram;
 mod history;
+mod job;
 mod kv;
 mod leadership;
 pub mod limits;
@@ -69,6 +70,7 @@ pub use alert::*;
 pub use auth::*;
 pub use backup_status::*;
 pub use history::*;
+pub use job::*;
 pub use kv::*;
 pub use leadership::*;
 pub use log::*;

@@ -285,29 +285,6 @@ pub struct RollbackResult {
 }
 wire_struct!(RollbackResult { to, revision, compared, events, kept, undo });
 
-/// The progress of a running rollback.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct RollbackProgress {
-    /// The name of the point that is being restored.
-    pub point: String,
-    /// The number of keys that have been processed.
-    pub done: u64,
-    /// The number of keys to process; `None` while they are still being counted.
-    pub total: Option<u64>,
-}
-wire_report!(RollbackProgress { point, done, total });
-
-impl std::fmt::Display for RollbackProgress {
-    /// For example, "rolling back to v41: 2048 of 50000 keys".
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "rolling back to {}: ", self.point)?;
-        match self.total {
-            Some(total) => write!(f, "{} of {total} keys", self.done),
-            None => f.write_str("counting the changed keys"),
-        }
-    }
-}
-
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointList {

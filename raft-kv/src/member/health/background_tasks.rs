@@ -1,5 +1,5 @@
 //! Runs the background tasks of a member. Each has a name and a health state, which appear in the
-//! log, `info`, the alerts and the metrics.
+//! log, in `info` and in the alerts.
 //!
 //! A task must not handle errors that it cannot resolve; it returns them and is run again. A task
 //! that panics stops the member, because a member with a bug must not continue with only some of
@@ -99,21 +99,15 @@ impl TaskRegistry {
         }
     }
 
-    /// The running tasks by name, each with its failure if it is failing.
-    pub(crate) fn health(&self) -> BTreeMap<&'static str, Option<BackgroundFailure>> {
-        let mut all = BTreeMap::new();
-        for task in self.tasks.lock().iter().filter_map(Weak::upgrade) {
-            // Two listeners have tasks with the same names.
-            let task = task.lock();
-            let failure: &mut Option<_> = all.entry(task.name).or_default();
-            *failure = failure.take().or_else(|| task.failure.clone());
-        }
-        all
-    }
-
-    /// The failures of the tasks that are failing.
+    /// The failures of the tasks that are failing, ordered by name.
     pub(crate) fn failures(&self) -> Vec<BackgroundFailure> {
-        self.health().into_values().flatten().collect()
+        // Two listeners have tasks with the same names.
+        let mut by_name = BTreeMap::new();
+        for task in self.tasks.lock().iter().filter_map(Weak::upgrade) {
+            let task = task.lock();
+            by_name.extend(task.failure.clone().map(|failure| (task.name, failure)));
+        }
+        by_name.into_values().collect()
     }
 
     /// Lists a task for as long as the result exists.
@@ -147,7 +141,7 @@ impl TaskRegistry {
 /// [`LocalMember::background_tasks`](crate::LocalMember::background_tasks). They are aborted on
 /// drop.
 ///
-/// Names appear in metrics, so they consist of lowercase letters and `-`.
+/// Names appear in the subjects of alerts, so they consist of lowercase letters and `-`.
 #[must_use = "the tasks are aborted on drop"]
 pub struct BackgroundTasks {
     registry: Arc<TaskRegistry>,

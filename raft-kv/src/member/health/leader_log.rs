@@ -1,14 +1,11 @@
-//! Logs which member leads, when there is no leader, and (on the leader) which members do not
-//! respond.
+//! Logs which member leads, and when there is no leader.
 //!
 //! Each change gets one line. If changes are frequent, some lines are omitted, but the final state
 //! is always logged.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Leadership, NodeId, RaftRole, Term};
 
@@ -16,50 +13,28 @@ use super::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 use crate::member::network::membership::LEADERLESS_TIMEOUT;
 
-/// How often the members are checked even if the leader has not changed. Raft forgets every second
-/// which members have responded, so an interval of a whole second could always hit the moment after
-/// that.
-const CHECK_INTERVAL: Duration = Duration::from_millis(700);
-/// A member is logged as not responding after this time. A restart is usually quicker.
-const LOG_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
+/// How often the leadership is checked even if it has not changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The background task that writes these lines.
 pub(crate) struct LeaderLogger {
     member: Arc<MemberContext>,
     log: LeaderLog,
-    responses: ResponseLog,
 }
 
 impl LeaderLogger {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, log: LeaderLog::new(), responses: ResponseLog::new() }
+        Self { member, log: LeaderLog::new() }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let Self { member, log, responses } = self;
+        let Self { member, log } = self;
         let mut leadership = member.runtime.leadership();
         let current = *leadership.borrow_and_update();
         if let Some(line) = log.next_line(&current, Instant::now()) {
             write(member, line);
         }
 
-        // Only the leader knows the progress of others.
-        let (RaftStatus { progress, .. }, _) = member.runtime.status().await?;
-        let others: Vec<NodeId> = progress.keys().copied().collect();
-        let active =
-            others.iter().copied().filter(|id| progress[id].recent_active).collect::<Vec<_>>();
-
-        for (id, responds) in responses.next_lines(Instant::now(), &others, &active) {
-            let name = name_of(member, id);
-            if responds {
-                tracing::info!(member = %id, name, "a member responds again");
-            } else {
-                tracing::warn!(
-                    member = %id, name,
-                    "a member does not respond; start it, or check the network between the members"
-                );
-            }
-        }
         Ok(NextRound::on_change(leadership, CHECK_INTERVAL))
     }
 }
@@ -156,66 +131,6 @@ impl LeaderLog {
     }
 }
 
-struct ResponseLog {
-    last_active: LastActive,
-    /// The members that were logged as not responding.
-    silent: BTreeSet<NodeId>,
-    limit: LogLimit,
-}
-
-impl ResponseLog {
-    fn new() -> Self {
-        Self { last_active: LastActive::default(), silent: BTreeSet::new(), limit: LogLimit::new() }
-    }
-
-    /// The members to write a line about now, and whether they respond. `others` is empty unless
-    /// this member leads.
-    fn next_lines(
-        &mut self,
-        now: Instant,
-        others: &[NodeId],
-        active: &[NodeId],
-    ) -> Vec<(NodeId, bool)> {
-        self.silent.retain(|id| others.contains(id));
-        let inactive = self.last_active.inactive(now, others, active);
-
-        let mut lines = Vec::new();
-        for id in others {
-            let responds = self.silent.contains(id);
-            let has_changed = if responds { active.contains(id) } else { inactive.contains(id) };
-            if has_changed && self.limit.admit_at(now).is_some() {
-                if !self.silent.remove(id) {
-                    self.silent.insert(*id);
-                }
-                lines.push((*id, responds));
-            }
-        }
-        lines
-    }
-}
-
-/// When some members were last active.
-#[derive(Default)]
-struct LastActive(BTreeMap<NodeId, Instant>);
-
-impl LastActive {
-    /// Returns the `members` that have not been `active` for [`LOG_UNRESPONSIVE_AFTER`]. A new one counts
-    /// as active now.
-    fn inactive(&mut self, now: Instant, members: &[NodeId], active: &[NodeId]) -> Vec<NodeId> {
-        self.0.retain(|id, _| members.contains(id));
-        let mut inactive = Vec::new();
-        for id in members {
-            let last = self.0.entry(*id).or_insert(now);
-            if active.contains(id) {
-                *last = now;
-            } else if now.saturating_duration_since(*last) >= LOG_UNRESPONSIVE_AFTER {
-                inactive.push(*id);
-            }
-        }
-        inactive
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -260,36 +175,6 @@ mod tests {
         assert_eq!(lines(&steps)[1..], [LeaderLine::NoLeader { term: 2 }, again(OTHER)]);
         let steps = [(0, 2, Some(ME)), (1, 2, None), (60, 2, None), (61, 2, Some(ME))];
         assert_eq!(lines(&steps)[1..], [LeaderLine::QuorumLost { term: 2 }, again(ME)]);
-    }
-
-    #[test]
-    fn leader_logs_once_that_a_member_does_not_respond_and_once_that_it_does_again() {
-        let (mut log, start) = (ResponseLog::new(), Instant::now());
-        let mut lines = |seconds, others: &[NodeId], active: &[NodeId]| {
-            log.next_lines(start + Duration::from_secs(seconds), others, active)
-        };
-
-        let both = [ME, OTHER];
-        assert_eq!(lines(0, &both, &both), []);
-
-        // A restart.
-        assert_eq!(lines(5, &both, &[ME]), []);
-        assert_eq!(lines(6, &both, &both), []);
-        assert_eq!(lines(16, &both, &[ME]), [(OTHER, false)]);
-        assert_eq!(lines(60, &both, &[ME]), []);
-        assert_eq!(lines(61, &both, &both), [(OTHER, true)]);
-        assert_eq!(lines(62, &both, &both), []);
-
-        // A removed member.
-        assert_eq!(lines(72, &both, &[ME]), [(OTHER, false)]);
-        assert_eq!(lines(73, &[ME], &[ME]), []);
-        assert_eq!(lines(74, &both, &both), []);
-
-        // Lines are omitted, but not the last state.
-        let many: Vec<NodeId> = (1..=14).map(NodeId).collect();
-        assert_eq!(lines(200, &many, &many), []);
-        assert_eq!(lines(210, &many, &[]).len() + lines(211, &many, &[]).len(), 10);
-        assert_eq!(lines(270, &many, &[]).len(), 4);
     }
 
     #[test]

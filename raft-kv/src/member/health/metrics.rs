@@ -9,10 +9,8 @@ use raft_kv_pki as pki;
 use raft_kv_rocks::state::StateDurations;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;
-use tokio::task::spawn_blocking;
 
 use crate::member::context::MemberContext;
-use crate::member::disk::data_dir::DAMAGED_DIR;
 use crate::runtime::{EventCounts, StageDurations};
 
 /// A member's measurements since it started. The histograms are shared with the member, so they
@@ -34,12 +32,8 @@ pub struct MemberMetrics {
     pub ca_expires: Option<SystemTime>,
     /// When each rollback point was created.
     pub points: Vec<SystemTime>,
-    /// Whether the data directory still contains damaged data that was replaced.
-    pub damaged_data: bool,
     /// The controllers that run in this process.
     pub controllers: Vec<ControllerStatus>,
-    /// The name of each background task, and whether it is failing.
-    pub background_tasks: Vec<(&'static str, bool)>,
 }
 
 impl MemberContext {
@@ -50,9 +44,6 @@ impl MemberContext {
     /// Returns this member's measurements.
     pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
         let (_, proposals) = self.runtime.status().await?;
-        let damaged = self.disk.dir.join(DAMAGED_DIR);
-        let damaged_data = spawn_blocking(move || damaged.exists()).await.unwrap_or_default();
-
         let (ca_expires, points) =
             match self.read(|view| Ok((read::trusted(view)?, read::points(view)?))) {
                 Ok((trusted, points)) => {
@@ -70,14 +61,7 @@ impl MemberContext {
             peers: self.others.upgrade().map(|others| others.peers.traffic()).unwrap_or_default(),
             ca_expires,
             points: points.into_iter().map(|point| point.created).collect(),
-            damaged_data,
             controllers: self.controller_statuses(),
-            background_tasks: self
-                .tasks
-                .health()
-                .iter()
-                .map(|(name, failure)| (*name, failure.is_some()))
-                .collect(),
         })
     }
 }

@@ -10,9 +10,10 @@ use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;
-use raft_kv_types::{MemberRole, NodeId, Revision, StateHash};
+use raft_kv_types::{AlertKind, MemberRole, NodeId, Revision, StateHash, Term};
 
 use crate::member::context::MemberContext;
+use crate::member::health::alert_list::Finding;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
 /// A member may take this long to read all its keys.
@@ -23,25 +24,43 @@ const RETRY_DIVISOR: u32 = 4;
 pub(crate) struct CompareTask {
     member: Arc<MemberContext>,
     interval: Duration,
-    /// When the next comparison is due. This time also passes on a follower, so that frequent
-    /// elections do not prevent comparisons.
-    due: Instant,
+    /// The term in which this member, as the leader, last compared the keys, and when the next
+    /// comparison in that term is due.
+    next: Option<(Term, Instant)>,
 }
 
 impl CompareTask {
     pub(crate) fn new(member: Arc<MemberContext>, interval: Duration) -> Self {
-        Self { member, interval, due: Instant::now() + interval }
+        Self { member, interval, next: None }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
+        let pause = self.interval.min(Duration::from_secs(1));
         if !self.member.leads() {
-            self.member.differing_members.lock().clear();
-        } else if Instant::now() >= self.due {
-            let is_complete = self.compare().await?;
-            self.due = Instant::now()
-                + if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
+            return Ok(NextRound::after(pause));
         }
-        Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
+
+        // A new leader compares at once, because the alert is lost if all members restart.
+        let term = self.member.runtime.current_leadership().term;
+        let is_due = self.next.is_none_or(|(last, due)| last != term || Instant::now() >= due);
+        if is_due {
+            let is_complete = self.compare().await?;
+            let wait = if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
+            self.next = Some((term, Instant::now() + wait));
+        }
+
+        self.end_alerts_of_removed_members()?;
+        Ok(NextRound::after(pause))
+    }
+
+    fn end_alerts_of_removed_members(&self) -> Result<(), Error> {
+        let members = self.member.read(read::members)?;
+        let mut differing = self.member.alerts.findings(AlertKind::DataDiffers);
+        differing.retain(|finding| {
+            members.iter().any(|member| member.record.id.to_string() == finding.subject)
+        });
+        self.member.alerts.report(AlertKind::DataDiffers, differing, Instant::now());
+        Ok(())
     }
 
     /// Compares the hashes, and returns whether all of them were comparable. A member may be down,
@@ -71,20 +90,22 @@ impl CompareTask {
         }
 
         let is_complete = by_compaction.values().any(|hashes| hashes.len() == members.len());
-        let mut differing = self.member.differing_members.lock();
+
+        // A member that could not be compared keeps its alert.
+        let mut differing = self.member.alerts.findings(AlertKind::DataDiffers);
         for hashes in by_compaction.values().filter(|hashes| hashes.len() > 1) {
             let votes = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();
             let has_majority = hashes.iter().any(|(_, hash)| 2 * votes(*hash) > hashes.len());
             for (member, hash) in hashes {
-                if 2 * votes(*hash) > hashes.len() {
-                    differing.remove(&member.record.id);
-                } else {
+                differing.retain(|finding| finding.subject != member.record.id.to_string());
+                if 2 * votes(*hash) <= hashes.len() {
                     let text = describe(&member.record.name, revision, has_majority);
                     tracing::error!("{text}");
-                    differing.insert(member.record.id, text);
+                    differing.push(Finding::new(member.record.id, text));
                 }
             }
         }
+        self.member.alerts.report(AlertKind::DataDiffers, differing, Instant::now());
         Ok(is_complete)
     }
 

@@ -1,6 +1,7 @@
 //! The other members: where they are, and what is exchanged with them.
 
 pub(crate) mod addresses;
+pub(crate) mod ask_member;
 pub(crate) mod compare_data;
 pub(crate) mod find_members;
 pub(crate) mod membership;

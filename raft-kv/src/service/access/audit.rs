@@ -341,6 +341,7 @@ impl AuditLog {
                 ("member-update", format!("{}, new address {}", node(&record.id), record.addr))
             }
             Request::MemberAddresses(_) => ("member-addresses", none()),
+            Request::ExchangeAlerts(_) => ("exchange-alerts", none()),
             Request::MoveLeader(to) => ("move-leader", to.as_ref().map_or_else(none, node)),
             Request::IssueCertificate { name, role, issued_for, .. } => {
                 ("cert-issue", owner(issued_for, role.as_str(), name))

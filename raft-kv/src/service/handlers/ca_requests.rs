@@ -100,7 +100,7 @@ impl Service {
         })
     }
 
-    fn ca_status(&self) -> Result<CaStatus, Error> {
+    pub(crate) fn ca_status(&self) -> Result<CaStatus, Error> {
         let now = now_seconds();
         let (trusted, nodes, verdict) = self.member.read(|view| {
             let trusted = raft_kv_store::read::trusted(view)?;

@@ -4,23 +4,20 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use raft_kv_consensus::raft::{FollowerProgress, RaftStatus};
-use raft_kv_formats::info::{Follower, Info, ScrubStatus};
-use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_formats::info::{Follower, Info};
 use raft_kv_pki as pki;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{StateView, read};
-use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{BackupStatus, Caller, CatchUpProblem, KeyFamily, Member, NodeId};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{BackupStatus, Caller, CatchUpProblem, KeyFamily, Member, NodeId, Usage};
 
-use crate::member::context::MemberContext;
-use crate::member::memory::Memory;
+use crate::limits::MAX_VALUE_BYTES;
+use crate::member::context::AWAITING_VOTERS;
+use crate::service::context::Service;
 
-pub(crate) async fn info(
-    member: &MemberContext,
-    caller: &Caller,
-    scrub: ScrubStatus,
-    memory: Memory,
-) -> ServiceResult {
+/// Returns the member's report, with the details that `caller` may see.
+pub(crate) async fn info(service: &Service, caller: &Caller) -> Result<Info, Error> {
+    let member = &service.member;
     let (status, _) = member.runtime.status().await?;
     let disk_low = member.runtime.disk_outlook().await?.low_members;
 
@@ -40,7 +37,7 @@ pub(crate) async fn info(
     let stats = member.runtime.log_stats();
     let disk = member.disk.last().unwrap_or_default();
 
-    let info = Info {
+    Ok(Info {
         cluster: member.cluster,
         member: member.me,
         name: member.name.clone(),
@@ -65,8 +62,9 @@ pub(crate) async fn info(
         log_bytes: disk.log_bytes,
         disk_low,
         disk_full: !member.read(read::low_disks)?.is_empty(),
+        write_refusal: member.read(write_refusal)?,
         snapshots: member.snapshots(),
-        scrub,
+        scrub: *service.scrub_status.lock(),
         log_first: status.first_index,
         epoch: member.read(read::epoch)?,
         cluster_version: member.read(read::cluster_version)?,
@@ -74,11 +72,28 @@ pub(crate) async fn info(
         kind: member.read(read::kinds)?.remove(&member.me),
         followers: followers(&status, &problems),
         background_failures: member.tasks.failures(),
-        memory: memory.0,
-        rollback: member.read(read::running_rollback)?,
+        memory: service.memory.0,
+        job: member.read(read::running_job)?,
         backups: member.read(|view| backup_status(view, caller))?,
+    })
+}
+
+/// Says why the cluster rejects new data, if it does.
+fn write_refusal(view: &dyn StateView) -> Result<Option<String>, StorageFailure> {
+    if read::forming(view)?.is_some() {
+        return Ok(Some(AWAITING_VOTERS.to_owned()));
+    }
+    if let Some(kind) = read::blocking_alarm(view)? {
+        return Ok(Some(Rejection::AlarmActive { kind }.to_string()));
+    }
+
+    // Writes are rejected before they exceed the quota, so the last bytes usually remain unused.
+    let Usage { bytes: live, quota, .. } = read::usage(view)?;
+    let is_reached = |quota: &u64| {
+        let unused = quota.saturating_sub(live);
+        unused <= (quota / 100).min(MAX_VALUE_BYTES as u64)
     };
-    Ok((member.header(revision), Response::Info(Box::new(info))))
+    Ok(quota.filter(is_reached).map(|quota| Rejection::QuotaExceeded { live, quota }.to_string()))
 }
 
 /// The status of the backups. The archiver's error can name its storage, so it is shown only to

@@ -4,16 +4,18 @@
 //! their limit.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_kv_store::Command;
 use raft_kv_store::read::{self, PointSpace};
+use raft_kv_types::AlertKind;
 use raft_kv_types::PointChange;
 use raft_kv_types::error::Error;
 
 use crate::limits::MIN_POINT_BYTES;
 use crate::member::context::MemberContext;
+use crate::member::health::alert_list::Finding;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +52,10 @@ impl PointSpaceTask {
         let limit = space.limit;
         if self.warning(space.at_most, limit).is_none() {
             *self = Self::new(self.member.clone());
-            *self.member.points_near_limit.lock() = None;
+            // A follower's alert comes from the leader.
+            if leads {
+                self.report(None);
+            }
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
         // A rollback keeps the versions of its target even if the point is removed. Removing that
@@ -75,7 +80,7 @@ impl PointSpaceTask {
         let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &scan.next))?;
         let kept = scan.kept + bytes;
         if next.is_none() {
-            *self.member.points_near_limit.lock() = self.warning(kept, limit);
+            self.report(self.warning(kept, limit));
             if kept > limit {
                 self.remove_oldest(kept, limit).await?;
             }
@@ -83,6 +88,12 @@ impl PointSpaceTask {
 
         self.scan = next.map(|next| Scan { kept, next });
         Ok(NextRound::after(SCAN_PAUSE))
+    }
+
+    /// Raises the alert with the text `warning`, or ends it.
+    fn report(&self, warning: Option<String>) {
+        let finding = warning.map(Finding::about_cluster);
+        self.member.alerts.report(AlertKind::PointsNearLimit, finding, Instant::now());
     }
 
     /// Returns the text of the alert, if points that keep this many bytes call for one.

@@ -37,7 +37,7 @@ use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::error::StartError;
 use crate::member::config::Peers;
-use crate::member::context::MemberContext;
+use crate::member::context::{AWAITING_VOTERS, MemberContext};
 use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::etcd_guard::MEMBERS_FILE;
 use crate::member::disk::files::remove_file;
@@ -354,11 +354,8 @@ pub(crate) async fn wait_for_voters(
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
-    tokio::time::timeout(timeout, formed).await.map_err(|_| {
-        let why = "the cluster is new or restored, and accepts no changes until more of its \
-                   members vote; start them with empty data directories";
-        Error::NotDone(NotDone::Unreachable(why.into()))
-    })
+    let not_formed = |_| Error::NotDone(NotDone::Unreachable(AWAITING_VOTERS.into()));
+    tokio::time::timeout(timeout, formed).await.map_err(not_formed)
 }
 
 #[cfg(test)]

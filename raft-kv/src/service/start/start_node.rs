@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -41,10 +42,12 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::reclaim::ReclaimTask;
 use crate::member::disk::unlock::open_keystore;
+use crate::member::health::alert_list::AlertList;
 use crate::member::health::background_tasks::{
     BackgroundTasks, NextRound, RoundResult, TaskRegistry,
 };
 use crate::member::health::freshness::Freshness;
+use crate::member::health::job_log::JobLogger;
 use crate::member::health::leader_log::LeaderLogger;
 use crate::member::health::task_health::TaskError;
 use crate::member::network::addresses::{
@@ -74,7 +77,7 @@ use crate::service::handlers::retention::RetentionTask;
 use crate::service::handlers::{quota, renewals, rollback_points};
 use crate::service::node::{Node, check_stored_name};
 use crate::service::requests_in_progress::RequestsInProgress;
-use crate::service::server;
+use crate::service::{alerts, server};
 
 /// The number of frames and other connection events that can be queued for the Raft loop.
 const MAX_QUEUED_PEER_EVENTS: usize = 1024;
@@ -485,11 +488,9 @@ impl Node {
             keystore: Arc::new(keystore),
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
             transfers: transport.transfers(),
-            unstored_alerts: Mutex::default(),
+            alerts: AlertList::new(node.node, Instant::now()),
             fleet_counts: Mutex::default(),
             renewals: Arc::default(),
-            points_near_limit: Mutex::default(),
-            differing_members: Mutex::default(),
             controllers: Mutex::default(),
         });
         let service = Arc::new(new_service(&member, signer, admitted, pool, &dir, &tuning)?);
@@ -532,6 +533,7 @@ impl Node {
             AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
+        alerts::start(&mut tasks, &service);
 
         let client_listener = Mutex::new(client_endpoint.listener);
         let _exit_guard = ExitGuard::new(&dir.lock());
@@ -540,6 +542,7 @@ impl Node {
         // Serve clients only once the member has its newest state and knows of no second cluster.
         wait_for_replay(&node.service.member).await;
         gate.pass(&mut node).await?;
+        node.start_orchestration_tasks();
         Ok(node)
     }
 }
@@ -658,6 +661,7 @@ fn spawn_maintenance_tasks(
     let no_room = NoRoomTask::new(member.clone(), dir.clone());
     tasks.repeat("room-to-catch-up", no_room, |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
+    tasks.repeat("job-log", JobLogger::new(member.clone()), |logger| logger.round().boxed());
     tasks.repeat("log-output", (), |()| check_log_output().boxed());
     let comparison = CompareTask::new(member.clone(), tuning.compare_every);
     tasks.repeat_within(2 * HASH_TIMEOUT, "compare-data", comparison, |task| task.round().boxed());

@@ -5,8 +5,11 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("keys", &["put", "get", "del", "watch", "txn", "lease"]),
     ("history and rollback", &["history", "diff", "undo", "rollback", "compact"]),
-    ("an orchestrator", &["state", "task", "worker", "alert"]),
-    ("a cluster", &["start", "status", "console", "member", "move-leader", "quota", "backup"]),
+    ("an orchestrator", &["state", "task", "worker"]),
+    (
+        "a cluster",
+        &["start", "status", "alert", "console", "member", "move-leader", "quota", "backup"],
+    ),
     ("access control", &["token", "enroll", "cert", "node", "passwd", "ca", "autolock"]),
     ("migrating from etcd", &["etcd"]),
     ("this machine", &["config", "ready", "check", "recover", "version", "completion"]),

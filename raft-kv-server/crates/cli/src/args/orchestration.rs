@@ -248,11 +248,11 @@ pub enum AlertCommand {
     /// List the active alerts
     #[command(visible_alias = "list")]
     Ls {
-        /// Also list alerts that are no longer active
+        /// Also list the alerts about workers and tasks that have ended
         #[arg(long)]
         all: bool,
     },
-    /// Clear an active alert
+    /// Clear an active alert about a worker or a task
     End {
         /// Cause of the alert, as shown by `raft-kv alert ls`
         #[arg(value_parser = parse_cause)]
@@ -276,8 +276,13 @@ fn parse_desired_state(given: &str) -> Result<TaskState, String> {
 }
 
 fn parse_cause(given: &str) -> Result<AlertKind, String> {
-    let kind = AlertKind::ALL.into_iter().find(|kind| kind.as_str() == given);
-    kind.ok_or_else(|| {
-        format!("expected one of {}", AlertKind::ALL.map(AlertKind::as_str).join(", "))
-    })
+    match AlertKind::ALL.iter().find(|kind| kind.as_str() == given) {
+        Some(kind) if kind.is_stored() => Ok(*kind),
+        Some(_) => Err("this alert ends automatically when its cause is resolved".to_owned()),
+        None => {
+            let stored = AlertKind::ALL.iter().filter(|kind| kind.is_stored());
+            let names = Vec::from_iter(stored.map(|kind| kind.as_str()));
+            Err(format!("expected one of {}", names.join(", ")))
+        }
+    }
 }

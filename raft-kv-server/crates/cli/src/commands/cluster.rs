@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::args::{CompactArgs, ConnectArgs, MoveLeaderArgs, StatusArgs, VersionArgs};
 use crate::commands::member::resolve;
 use crate::commands::overview::Overview;
+use crate::commands::verdict::Health;
 use crate::connect::{LEADER_TIMEOUT, connect, connect_without_leader, info_after_election};
 use crate::failure::{Failure, Kind};
 use crate::output::json::Summary;
@@ -31,7 +32,12 @@ pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failur
             + "\n".to_owned()
             + fields(details)
     };
-    output.print(|| overview.json(&info, info_json(&info)), text)
+    output.print(|| overview.json(&info, info_json(&info)), text)?;
+
+    match overview.verdict(&info).health {
+        Health::Healthy | Health::Degraded => Ok(()),
+        Health::Unavailable => Err(Failure::new(Kind::NotDone, "the cluster is unavailable")),
+    }
 }
 
 #[derive(Serialize)]
@@ -274,9 +280,9 @@ mod tests {
         let expect = r#"{"cluster":"000000000000000c","member":"000000000000000a","name":"one","addr":"h:1",
             "leader":"000000000000000a","term":2,"learner":false,"committed":10,"applied":9,"revision":7,"compacted":3,
             "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
-             "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],"disk_full":false,
+             "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],"disk_full":false,"write_refusal":null,
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
-             "cluster_version":0,"supported_version":0,"memory":268435456,"rollback":null,
+             "cluster_version":0,"supported_version":0,"memory":268435456,"job":null,
              "backups":{"last":null,"due":null,"problem":null},
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],

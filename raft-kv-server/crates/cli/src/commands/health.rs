@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::args::{ConnectArgs, parse_endpoints};
 use crate::commands::member;
+use crate::commands::verdict::{are_writes_stalled, write_problem};
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader};
 use crate::failure::Failure;
 use crate::output::text::{Text, table};
@@ -41,18 +42,29 @@ async fn endpoints(args: &ConnectArgs) -> Result<Vec<String>, Failure> {
     Ok(members.into_iter().map(|member| member.record.addr).collect())
 }
 
-/// How long a linearizable read took, or why it failed. Such a read needs the leader and a quorum.
+/// How long a linearizable read took, or why the member is unhealthy. Such a read needs the leader
+/// and a quorum, but it also succeeds while writes fail, so those are checked separately.
 type HealthCheck = Result<Duration, String>;
 
 async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     let client = response.map_err(error_text)?.1.with_timeout(limit).with_leader_timeout(limit);
     let started = Instant::now();
 
-    match client.range(RangeRequest::key("health").count_only()).await {
+    let took = match client.range(RangeRequest::key("health").count_only()).await {
         // A client without permission for the key gets this response from a healthy member.
-        Ok(_) | Err(Error::Rejected(_)) => Ok(started.elapsed()),
-        Err(error) => Err(error_text(error)),
+        Ok(_) | Err(Error::Rejected(_)) => started.elapsed(),
+        Err(error) => return Err(error_text(error)),
+    };
+
+    // The read has brought the member's state up to date.
+    let (_, info) = client.info().await.map_err(error_text)?;
+    if let Some((_, problem)) = write_problem(&info) {
+        return Err(problem);
     }
+    if are_writes_stalled(&info, &client.alerts().await.map_err(error_text)?) {
+        return Err("writes make no progress".to_owned());
+    }
+    Ok(took)
 }
 
 /// Returns an error's reason, without the prefix that names its outcome.

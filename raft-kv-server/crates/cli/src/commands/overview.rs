@@ -21,13 +21,12 @@ use serde::Serialize;
 
 use crate::args::ConnectArgs;
 use crate::commands::member;
-use crate::commands::orchestration::all_alerts;
 use crate::commands::verdict::Verdict;
 use crate::connect::ask_members;
 use crate::failure::Failure;
 use crate::output::backups::backups_text;
 use crate::output::retention::{HistoryUsageJson, history_json, history_text};
-use crate::output::text::{Text, count, date, fields, relative_time, table, timestamp};
+use crate::output::text::{Text, count, date, fields, relative_time, table};
 use crate::output::{MembersStatus, role_word};
 
 /// Timeout of each part.
@@ -52,8 +51,6 @@ pub struct Overview {
     /// The parts that could not be read, even though there is a leader and the caller has
     /// permission. Each is listed with its name, and the command that reads only that part.
     unknown: Vec<(&'static str, &'static str)>,
-    /// The name and the failing background tasks of each member that has responded.
-    failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
 }
 
 #[derive(Serialize)]
@@ -211,6 +208,7 @@ impl Overview {
     /// Requests all parts at the same time. Without a leader, only some of them are possible.
     pub async fn load(args: &ConnectArgs, client: &Client, info: &Info) -> Self {
         let has_leader = info.leader.is_some();
+        let works_without_leader = true;
         let load_members = async {
             let (members, stale) = member::list(client, info.leader).await?;
             let infos = ask_members(args, info, &members).await?;
@@ -222,7 +220,7 @@ impl Overview {
             optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, Fleet::load(client)),
-            optional(has_leader, all_alerts(client)),
+            optional(works_without_leader, client.alerts()),
         );
 
         let parts = [
@@ -235,19 +233,12 @@ impl Overview {
         ];
 
         let (members, stale, infos) = members.unwrap_or_default();
-        let mut alerts = alerts.unwrap_or_default();
-        if let Some(all) = &mut alerts {
-            all.retain(|alert| alert.ended.is_none());
-        }
 
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
-        let failures =
-            |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
 
         Self {
-            failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust: trust.unwrap_or_default(),
@@ -255,7 +246,7 @@ impl Overview {
             points: points.unwrap_or_default().map(|(_, list)| list.points.len()),
             fleet: fleet.unwrap_or_default(),
             unknown: parts.into_iter().flatten().collect(),
-            alerts,
+            alerts: alerts.unwrap_or_default(),
             members,
         }
     }
@@ -264,10 +255,14 @@ impl Overview {
         self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
     }
 
+    fn response_of(&self, member: NodeId) -> Option<&Info> {
+        self.status.responses.as_ref()?.iter().find(|info| info.member == member)
+    }
+
     /// The number of committed entries that a member has not applied yet; `None` if it has not
     /// responded.
     fn apply_backlog(&self, member: NodeId) -> Option<u64> {
-        let info = self.status.responses.as_ref()?.iter().find(|info| info.member == member)?;
+        let info = self.response_of(member)?;
         Some(info.committed.saturating_sub(info.applied))
     }
 
@@ -288,9 +283,8 @@ impl Overview {
                     .and_then(|node| node.expires)
                     .map(to_seconds),
                 background_failures: self
-                    .failures
-                    .get(&member.record.id)
-                    .map(|(_, all)| all.as_slice()),
+                    .response_of(member.record.id)
+                    .map(|info| info.background_failures.as_slice()),
             }
         };
 
@@ -313,7 +307,8 @@ impl Overview {
         }
     }
 
-    fn verdict(&self, info: &Info) -> Verdict {
+    /// Whether the cluster is healthy, and if not, why.
+    pub fn verdict(&self, info: &Info) -> Verdict {
         let stopped = self.fleet.iter().flat_map(Fleet::stopped_controllers);
         let mut problems: Vec<String> =
             stopped.map(|name| format!("the controller {name} is not running")).collect();
@@ -348,7 +343,8 @@ impl Overview {
 
         let describe = |alert: &Alert| {
             let raised = relative_time(alert.first, SystemTime::now());
-            ("alert", format!("{}, raised {raised}: {}", alert.kind.as_str(), alert.text))
+            let (cause, severity) = (alert.kind.as_str(), alert.kind.severity().as_str());
+            ("alert", format!("{cause} ({severity}), raised {raised}: {}", alert.text))
         };
         let mut rows: Vec<_> = alerts.iter().take(SHOWN_ALERTS).map(describe).collect();
         if alerts.len() > SHOWN_ALERTS {
@@ -365,17 +361,8 @@ impl Overview {
             let pending = count(trust.pending.len() as u64, "node");
             rows.push(("rotation", format!("in progress, waiting for {pending}")));
         }
-        rows.extend(info.rollback.iter().map(|rollback| ("rollback", rollback.to_string())));
+        rows.extend(info.job.iter().map(|job| ("job", job.to_string())));
 
-        for (member, failures) in self.failures.values() {
-            for BackgroundFailure { task, why, since, .. } in failures {
-                let since = timestamp(*since);
-                rows.push((
-                    "background",
-                    format!("{task} on {member} is FAILING since {since}: {why}"),
-                ));
-            }
-        }
         rows.extend(self.fleet.iter().flat_map(Fleet::notable_rows));
 
         for (part, command) in &self.unknown {

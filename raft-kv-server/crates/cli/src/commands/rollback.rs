@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv::history::{
     DiffCounts, DiffPage, DiffRequest, KeyChange, Moment, NewPoint, PointOrigin, PointSchedule,
-    RollbackPoint, RollbackProgress, RollbackResult, ScheduleStatus, SecretRollback,
+    RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
 };
+use raft_kv::monitoring::JobProgress;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Error, KeyRange, KeyValue};
 use serde::Serialize;
@@ -284,8 +285,8 @@ async fn show_progress(client: &Client) -> Infallible {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // The rollback's own request reports any problem with the connection.
-        match client.info().await.ok().and_then(|(_, info)| info.rollback) {
-            Some(RollbackProgress { done, total: total @ Some(_), .. }) => {
+        match client.info().await.ok().and_then(|(_, info)| info.job) {
+            Some(JobProgress { done, total: total @ Some(_), .. }) => {
                 bar.count("rollback", done, total);
             }
             _ => bar.wait("preparing the rollback"),

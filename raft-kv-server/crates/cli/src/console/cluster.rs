@@ -1,7 +1,7 @@
 //! The *Cluster* page, which shows each member's replication lag, disk usage and certificate, and
 //! the active alerts.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -12,16 +12,13 @@ use raft_kv::orchestration::Alert;
 
 use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};
-use super::points::rollback_notice;
+use super::points::job_notice;
 use crate::commands::member;
-use crate::commands::orchestration::{all_alerts, name_subjects};
+use crate::commands::orchestration::name_subjects;
 use crate::failure::Failure;
 use crate::output::MembersStatus;
 use crate::output::backups::backups_text;
 use crate::output::text::size;
-
-/// How long the page waits for the alerts.
-const ALERTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn page(console: Shared) -> Response {
     console.page(CLUSTER, content(&console).await)
@@ -33,14 +30,9 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
 
     let members = member::survey(connect, client, &info);
     let alerts = async {
-        // Reading the alerts needs a leader, but the rest of the page must work without one.
-        info.leader?;
-        let active_alerts = async {
-            let mut alerts = all_alerts(client).await?;
-            alerts.retain(|alert| alert.ended.is_none());
-            name_subjects(client, &mut alerts).await.map(|()| alerts)
-        };
-        tokio::time::timeout(ALERTS_TIMEOUT, active_alerts).await.ok()
+        let mut alerts = client.alerts().await?;
+        name_subjects(client, &mut alerts).await;
+        Ok(alerts)
     };
 
     let (members, alerts) = tokio::join!(members, alerts);
@@ -58,7 +50,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                 p.notice.bad { "There is no leader, so writes fail. The list of members may be \
                                 outdated." }
             }
-            (rollback_notice(info.rollback.as_ref()))
+            (job_notice(info.job.as_ref()))
             (facts([
                 ("Leader", leader.map_or("none".into(), |leader| leader.record.name.clone())),
                 ("Responding", format!("{responding} of {}", members.len())),
@@ -110,10 +102,11 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
     table(header, members.iter().map(row), "")
 }
 
-fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
+fn alerts_table(alerts: Result<Vec<Alert>, Error>) -> Markup {
     let row = |alert: &Alert| {
         [
             html! { span.status.bad { (alert.kind.as_str()) } },
+            text(alert.kind.severity().as_str()),
             text(&alert.subject),
             time(alert.first),
             text(&alert.text),
@@ -121,10 +114,9 @@ fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
     };
 
     match alerts {
-        None => html! { p.dim { "The alerts can't be read at the moment." } },
-        Some(Err(failed)) => error(&failed.into()),
-        Some(Ok(alerts)) => table(
-            ["Cause", "Subject", "Since", "Details"],
+        Err(failed) => error(&failed.into()),
+        Ok(alerts) => table(
+            ["Cause", "Severity", "Subject", "Since", "Details"],
             alerts.iter().map(row),
             "No active alerts.",
         ),

@@ -4,7 +4,8 @@
 use axum::response::Response;
 use bytes::Bytes;
 use maud::{Markup, html};
-use raft_kv::history::{NewPoint, RollbackPoint, RollbackProgress};
+use raft_kv::history::{NewPoint, RollbackPoint};
+use raft_kv::monitoring::JobProgress;
 
 use super::context::{Console, Fields, Shared};
 use super::html::{POINTS, input, link, table, text, time};
@@ -35,7 +36,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
         h1 { "Rollback points" }
         (create_form("", ""))
         #points data-live="2" {
-            (rollback_notice(info.rollback.as_ref()))
+            (job_notice(info.job.as_ref()))
             (table(header, points.iter().map(row), "There are no rollback points yet."))
         }
     })
@@ -73,14 +74,14 @@ fn row(point: &RollbackPoint) -> [Markup; 6] {
     ]
 }
 
-/// Renders a notice with a progress bar if a rollback is running.
-pub fn rollback_notice(rollback: Option<&RollbackProgress>) -> Markup {
+/// Renders a notice with a progress bar if a job, such as a rollback, is running.
+pub fn job_notice(job: Option<&JobProgress>) -> Markup {
     html! {
-        @if let Some(rollback) = rollback {
+        @if let Some(job) = job {
             p.notice.unsettled {
-                "The cluster is " (text(rollback)) ". "
-                progress aria-label="Progress of the rollback" max=[rollback.total]
-                    value=[rollback.total.and(Some(rollback.done))] {}
+                "The cluster is " (text(job)) ". "
+                progress aria-label="Progress" max=[job.total]
+                    value=[job.total.and(Some(job.done))] {}
             }
         }
     }

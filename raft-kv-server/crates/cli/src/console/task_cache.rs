@@ -13,7 +13,6 @@ use raft_kv::orchestration::{
 use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
 
-use crate::commands::orchestration::all_alerts;
 use crate::failure::Failure;
 
 /// How long cached data is shown before it is read again.
@@ -39,7 +38,7 @@ pub struct Orchestration {
     pub workers: BTreeMap<NodeId, Worker>,
     /// The objects that tasks can belong to, by ID.
     pub objects: BTreeMap<String, Object>,
-    /// The active alerts.
+    /// The active alerts about workers, tasks and objects.
     pub alerts: Vec<Alert>,
     /// The most recently changed objects, each with the author of its last change.
     pub deployments: Vec<(Object, Option<Attribution>)>,
@@ -110,8 +109,8 @@ impl TaskCache {
         objects.sort_by_key(|object| object.key.kind == "service");
         let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
 
-        let mut alerts = all_alerts(client).await?;
-        alerts.retain(|alert| alert.ended.is_none());
+        let mut alerts = client.alerts().await?;
+        alerts.retain(|alert| alert.kind.is_stored());
 
         let state = Arc::new(Orchestration {
             fleet,

@@ -317,14 +317,16 @@ impl MembersStatus {
         Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
     }
 
-    /// Returns whether a member that has been started responds neither to this command nor to the
-    /// leader.
+    /// Returns whether a member that has been started does not respond to this command, unless it is
+    /// known to be working. That is the case if the leader hears from it, except for a learner,
+    /// which may still be waiting for its data.
     pub fn is_down(&self, member: &Member) -> bool {
         let followers = self.leader_info().map_or(&[][..], |leader| &leader.followers);
         let is_heard_by_leader =
             followers.iter().any(|follower| follower.member == member.record.id && follower.active);
+        let is_working = is_heard_by_leader && member.role != MemberRole::Learner;
 
-        self.responds(member) == Some(false) && !is_heard_by_leader && !member.record.is_announced()
+        self.responds(member) == Some(false) && !is_working && !member.record.is_announced()
     }
 
     /// The version of a member that responds.
@@ -333,7 +335,8 @@ impl MembersStatus {
         responses.find(|info| info.member == member.record.id).map(|info| info.version.as_str())
     }
 
-    fn leader_info(&self) -> Option<&Info> {
+    /// The leader's response, if it has responded.
+    pub fn leader_info(&self) -> Option<&Info> {
         self.responses.iter().flatten().find(|info| info.leader == Some(info.member))
     }
 

@@ -1,5 +1,6 @@
-//! A background task that keeps failing shows in the log, `info`, the alerts and the metrics.
+//! A background task that keeps failing shows in the log, `status`, the alerts and the metrics.
 
+use raft_kv::monitoring::AlertKind;
 use serde_json::json;
 
 use crate::process::{Member, one_member, path_str, wait_for, wait_until};
@@ -16,25 +17,18 @@ fn failing_task_of_a_follower_is_reported_until_it_works_again() {
     leader.wait_for_voters(2);
     let alerts =
         || leader.cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();
-    let metric = |member: &Member, value: u8| {
-        member.metrics().contains(&format!(
-            "raft_kv_background_task_failing{{task=\"certificate-files\"}} {value}"
-        ))
-    };
-    assert!(metric(&follower, 0));
-    for task in ["member-connections", "grpc-health", "monitoring-socket"] {
-        assert!(follower.metrics().contains(&format!("failing{{task=\"{task}\"}} 0")), "{task}");
-    }
+    let gauge = |member: &Member| member.alert_gauge(AlertKind::BackgroundTaskFailing);
+    assert_eq!(gauge(&follower), 0);
 
     std::fs::remove_file(&file).unwrap();
     let alert = wait_for("there is an alert", || {
         alerts().into_iter().find(|alert| alert["cause"] == "background-task-failing")
     });
     assert_eq!(alert["subject"], json!(format!("{}/certificate-files", follower.id)));
-    assert!(metric(&follower, 1));
-    wait_until("info shows it", || {
-        leader.cli_text(&["status"]).stdout.contains("certificate-files on two is FAILING")
-    });
+    assert_eq!([gauge(&follower), gauge(&leader)], [1, 1]);
+    let status = leader.cli_text(&["status"]).stdout;
+    assert!(status.starts_with("degraded: alert background-task-failing on two\n"), "{status}");
+    assert!(status.contains("task certificate-files of member two is failing"), "{status}");
     wait_until("there is a warning", || {
         let mut lines = std::iter::from_fn(|| follower.running.stderr.next_line());
         lines.any(|line| {
@@ -43,5 +37,5 @@ fn failing_task_of_a_follower_is_reported_until_it_works_again() {
     });
 
     std::fs::write(&file, &root).unwrap();
-    wait_until("the alert ends", || alerts().is_empty() && metric(&follower, 0));
+    wait_until("the alert ends", || alerts().is_empty() && gauge(&follower) == 0);
 }

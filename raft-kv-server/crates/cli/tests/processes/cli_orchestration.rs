@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv::certificates::Identity;
+use raft_kv::monitoring::AlertKind;
 use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
 use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};
@@ -167,12 +168,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
         lines.any(|line| line.contains("does not respond") && line.contains(&id))
     });
 
-    // Only the leader counts the alerts.
-    let counted = || {
-        members
-            .iter()
-            .any(|member| member.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"))
-    };
+    let gauges = || [0, 1].map(|number| members[number].alert_gauge(AlertKind::MemberDown));
     let listed = || {
         members[1].cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default()
     };
@@ -183,7 +179,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
         (alert["cause"] == "member-down" && alert["subject"] == id.as_str()).then_some(())
     });
     assert_eq!(members[0].cli(&["status"]).json()["alerts"], 1);
-    wait_until("the alert is counted", counted);
+    wait_until("every member counts the alert", || gauges() == [1, 1]);
 
     // Whichever member is asked, and whenever.
     wait_for("all members say the same about when the alert began", || {
@@ -193,7 +189,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     });
 
     let _missing = Member::restart(&data_dir);
-    wait_until("the alert has ended", || listed().is_empty() && !counted());
+    wait_until("the alert has ended", || listed().is_empty() && gauges() == [0, 0]);
     assert_eq!(members[0].revision(), before, "only clients create revisions");
 }
 
@@ -244,10 +240,10 @@ fn leader_raises_an_alert_for_a_silent_node() {
     wait_until("the node is unreachable", || state(&["worker", "ls"]) == "unreachable");
     assert_eq!(state(&["worker", "down", "--all-unreachable"]), "down");
     wait_until("an alert is raised for the silent node", || open() == [id.clone()]);
-    assert!(member.metrics().contains("raft_kv_alerts{cause=\"node-down\"} 1"));
+    assert_eq!(member.alert_gauge(AlertKind::NodeDown), 1);
     let again = session();
     wait_until("the alert has ended", || open().is_empty());
-    assert!(member.metrics().contains("raft_kv_alerts{cause=\"node-down\"} 0"));
+    assert_eq!(member.alert_gauge(AlertKind::NodeDown), 0);
     again.abort();
 
     // The same when the last worker is removed.

@@ -35,9 +35,8 @@ async fn start_rollback(member: &Member, client: &Client) -> Process {
     let args = ["rollback", "to", "good", "--prefix", "app/"];
     let command = spawn(command_on(&member.data_dir, &args));
 
-    let staged = async {
-        while client.info().await.unwrap().1.rollback.is_none_or(|rollback| rollback.done == 0) {}
-    };
+    let staged =
+        async { while client.info().await.unwrap().1.job.is_none_or(|job| job.done == 0) {} };
     with_deadline("the rollback has staged some keys", staged).await;
     command
 }

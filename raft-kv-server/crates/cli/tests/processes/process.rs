@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use raft_kv::certificates::{UnlockKey, credentials_of, credentials_unlocked};
+use raft_kv::monitoring::AlertKind;
 use raft_kv::{Client, Credentials};
 use raft_kv_pki::TLS_NAME;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
@@ -244,6 +245,13 @@ impl Member {
     /// The metrics page of this member.
     pub fn metrics(&self) -> String {
         metrics(&self.data_dir, self.etcd_addr())
+    }
+
+    /// The number of active alerts with this cause, according to the member's metrics.
+    pub fn alert_gauge(&self, cause: AlertKind) -> u64 {
+        let (cause, severity) = (cause.as_str(), cause.severity().as_str());
+        let series = format!("raft_kv_alerts{{cause=\"{cause}\",severity=\"{severity}\"}}");
+        metric(&self.metrics(), &series)
     }
 
     /// The current revision.

@@ -1,5 +1,6 @@
 //! The quota on the command line, and a real disk that fills up.
 
+use raft_kv::monitoring::AlertKind;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -213,7 +214,11 @@ fn check_full_disk(disk: &Path) {
     member
         .cli(&["put", "k", "v"])
         .assert_fails(1, &["disk", "nearly full", "free some space", "automatically"]);
-    assert!(member.metrics().lines().any(|line| line == "raft_kv_disk_low 1"));
+    let gauges =
+        || [AlertKind::DiskLow, AlertKind::WritesRefused].map(|kind| member.alert_gauge(kind));
+    wait_until("the alerts are raised", || gauges() == [1, 1]);
+    let health = member.cli(&["status", "health"]);
+    assert!(health.code == Some(1) && health.stdout.contains("writes are refused"), "{health:?}");
     let temp_dir = tempfile::tempdir().unwrap();
     let etcdctl = Etcdctl::of(&member, temp_dir.path());
     etcdctl.run(&["put", "k", "v"]).assert_fails(1, &["etcdserver: mvcc: database space exceeded"]);
@@ -228,7 +233,7 @@ fn check_full_disk(disk: &Path) {
     filler.remove();
     wait_until("writes are accepted", || !is_disk_low(&member));
     member.cli(&["put", "k", "v"]).assert_success();
-    assert!(member.metrics().lines().any(|line| line == "raft_kv_disk_low 0"));
+    wait_until("the alerts have ended", || gauges() == [0, 0]);
 
     // The disk is completely full, so the final writes of a shutdown fail. No data may be lost.
     let filler = FillerFile::with_free_space(disk, 0);

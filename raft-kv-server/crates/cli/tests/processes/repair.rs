@@ -5,9 +5,10 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use raft_kv::monitoring::AlertKind;
 use serde_json::Value;
 
-use crate::process::{Member, cli_on, command_on, files_below, spawn};
+use crate::process::{Member, cli_on, command_on, files_below, spawn, wait_until};
 
 /// The largest file below `dir` whose path contains `part`.
 fn largest_file(dir: &Path, part: &str) -> PathBuf {
@@ -67,8 +68,8 @@ fn damaged_member_recovers_at_start() {
     let restarted = Member::restart(&data_dir);
     assert_ne!(restarted.id, old);
     one.wait_for_voters(3);
-    assert!(restarted.metrics().contains("raft_kv_damaged_data 1"));
-    assert!(one.metrics().contains("raft_kv_damaged_data 0"));
+    let gauge = || one.alert_gauge(AlertKind::DataReplaced);
+    wait_until("the other members know of the repair", || gauge() == 1);
     assert_eq!(restarted.value("key-39"), "v".repeat(500));
     assert!(one.members().iter().all(|member| member["id"] != old.as_str()));
     // Once both have applied the same entries, the checksums over their states must be equal.

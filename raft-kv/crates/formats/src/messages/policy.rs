@@ -219,7 +219,8 @@ mod tests {
         ("HistoryLimits(None", Allowed::Users),
         ("HistoryLimits(Some", Allowed::Admins),
         ("MemberAddresses", Allowed::Members),
-        ("UnstoredAlerts", Allowed::Users),
+        ("Alerts", Allowed::Users),
+        ("ExchangeAlerts", Allowed::Members),
         ("AskLeader", Allowed::Users),
         // Their handlers check the permission.
         ("SealSecret", Allowed::All),

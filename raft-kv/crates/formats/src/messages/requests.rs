@@ -198,9 +198,13 @@ requests! {
     /// `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
         read(Admin, Current).served_by(JoinConnection);
-    /// The alerts that the leader keeps in memory. The handler checks the range of the stored
-    /// alerts.
-    38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).served_without_state();
+    /// The active alerts, as far as the responding member knows them. Works without a leader. The
+    /// handler omits the details for a caller who may not read the stored alerts.
+    38 => Alerts -> Vec<Alert> = read(Named, Current).served_without_state();
+    /// The leader sends the alerts that are not stored, and receives the responding member's alerts
+    /// about itself.
+    55 => ExchangeAlerts(alerts: Vec<Alert>) -> Vec<Alert> =
+        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().served_at_startup();
     /// Information about the orchestrator that only the leader has. The handler checks access to
     /// the reserved keys.
     52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).served_without_state();

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    Author, Effect, Event, EventKind, Index, KeptCounts, KeyRange, LeaseId, Operation, PointChange,
-    Revision, RollbackProgress, SecretRollback, StateClass, wire_enum, wire_struct,
+    Author, Effect, Event, EventKind, Index, JobKind, JobProgress, KeptCounts, KeyRange, LeaseId,
+    Operation, PointChange, Revision, SecretRollback, StateClass, wire_enum, wire_struct,
 };
 
 use crate::command::Command;
 use crate::command::proposal::Proposal;
-use crate::tables::format::{load, meta};
+use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 
 /// A command that is being executed in steps.
@@ -278,18 +278,36 @@ impl Job {
     }
 }
 
-/// Returns the progress of the running rollback, if there is one.
-pub fn running_rollback(view: &dyn StateView) -> Result<Option<RollbackProgress>, StorageFailure> {
+/// Returns the progress of the running job, if there is one.
+pub fn running_job(view: &dyn StateView) -> Result<Option<JobProgress>, StorageFailure> {
     let Some(job) = Job::load(view)? else { return Ok(None) };
-    let (Work::Rollback(rollback), Command::Point(PointChange::Rollback { point, .. })) =
-        (job.work, job.proposal.command)
-    else {
-        return Ok(None);
+
+    let point = match &job.proposal.command {
+        Command::Point(PointChange::Rollback { point, .. }) => point.clone(),
+        Command::Point(PointChange::Create { name, .. }) => name.clone(),
+        _ => String::new(),
+    };
+    let (kind, target) = match &job.work {
+        Work::Rollback(_) => (JobKind::Rollback, point),
+        Work::CreatePoint { .. } => (JobKind::CreatePoint, point),
+        Work::Delete { target: DeleteTarget::Lease(id), .. } => {
+            (JobKind::EndLease, format!("{id:016x}"))
+        }
+        Work::Delete { .. } | Work::MeasureDelete { .. } => (JobKind::Delete, String::new()),
     };
 
-    // Leased keys and tasks that were written after the first pass are compared as well.
-    let total = job.staged.map(|_| rollback.plan.keys.max(rollback.compared));
-    Ok(Some(RollbackProgress { point, done: rollback.compared, total }))
+    let (done, total) = match (job.rollback(), &job.staged) {
+        // Leased keys and tasks that were written after the first pass are compared as well.
+        (Some(rollback), Some(_)) => {
+            (rollback.compared, Some(rollback.plan.keys.max(rollback.compared)))
+        }
+        (None, Some(staged)) => (staged.summary.deletes, None),
+        (_, None) => (0, None),
+    };
+
+    let blocks_writes = job.blocks_all_writes(load_meta(view, meta::REVISION)?);
+    let author = job.author.to_string();
+    Ok(Some(JobProgress { kind, target, author, done, total, blocks_writes }))
 }
 
 /// Whether a job may have staged a change to a key in `range`. The newest versions in the store are

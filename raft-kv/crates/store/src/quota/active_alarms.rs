@@ -28,6 +28,13 @@ pub fn is_space_low(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(ActiveAlarms::of(view, &applied.conf)?.space_alarm().is_some())
 }
 
+/// Returns the alarm that forbids new data, if there is one.
+pub fn blocking_alarm(view: &dyn StateView) -> Result<Option<AlarmKind>, StorageFailure> {
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    let active = ActiveAlarms::of(view, &applied.conf)?;
+    Ok(if active.corrupt { Some(AlarmKind::Corrupt) } else { active.space_alarm() })
+}
+
 /// Rejects a linearizable read while a member's state is corrupt.
 pub fn check_read(view: &dyn StateView) -> StateResult<()> {
     let check = || match alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) {

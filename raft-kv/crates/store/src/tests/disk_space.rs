@@ -91,7 +91,7 @@ fn a_rollback_needs_room_and_reserves_it_until_it_ends() {
 
     set_room(&mut bench, needed, 1 << 30);
     bench.apply(rollback);
-    while bench.view(read::running_rollback).unwrap().unwrap().total.is_none() {
+    while bench.view(read::running_job).unwrap().unwrap().total.is_none() {
         bench.apply(Command::ContinueJob);
     }
     needed_room(&mut bench, &put("elsewhere", "v"));

@@ -1,6 +1,7 @@
 //! What other requests can do while a rollback runs, and what its gap means afterwards. The model in
 //! `points.rs` checks the resulting keys for random histories.
 
+use raft_kv_types::JobKind;
 use raft_kv_types::time::from_millis;
 
 use super::points::{create, rollback};
@@ -37,7 +38,7 @@ fn roll_back_app() -> Command {
 /// Starts the rollback, and applies its steps until it has processed this number of keys.
 fn roll_back_until(bench: &mut Bench, keys: usize) {
     bench.apply(roll_back_app());
-    while bench.view(read::running_rollback).unwrap().unwrap().done < keys as u64 {
+    while bench.view(read::running_job).unwrap().unwrap().done < keys as u64 {
         bench.apply(Command::ContinueJob);
     }
 }
@@ -190,11 +191,12 @@ fn retries_are_executed_exactly_once() {
 #[test]
 fn progress_is_reported() {
     let mut bench = rolling_back();
-    let progress = RollbackProgress { point: "good".into(), done: 2, total: Some(KEYS as u64) };
-    assert_eq!(bench.view(read::running_rollback), Ok(Some(progress)));
+    let job = bench.view(read::running_job).unwrap().unwrap();
+    assert_eq!((job.kind, job.target.as_str()), (JobKind::Rollback, "good"));
+    assert_eq!((job.done, job.total, job.blocks_writes), (2, Some(KEYS as u64), false));
 
     bench.finish_job();
-    assert_eq!(bench.view(read::running_rollback), Ok(None));
+    assert_eq!(bench.view(read::running_job), Ok(None));
 }
 
 #[test]

@@ -1,51 +1,63 @@
 //! `raft-kv alert`: lists and ends alerts.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use raft_kv::Client;
 use raft_kv::orchestration::{Alert, AlertKind, Alerts, Clock as _, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_millis;
-use raft_kv::{Client, Error};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::EndAlertRequest;
 use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
 use serde::Serialize;
+use tokio::time::timeout;
 
 use super::names::Names;
 use super::service_error;
 use crate::args::{AlertArgs, AlertCommand};
-use crate::connect::{connect, grpc_channel};
+use crate::connect::{connect, connect_without_leader, grpc_channel};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
 use crate::output::text::{Text, relative_time, table};
 
-/// Returns the stored alerts, and the alerts that the leader keeps in memory.
-pub async fn all_alerts(client: &Client) -> Result<Vec<Alert>, Error> {
-    let mut alerts = Alerts::new(client.clone(), SystemClock).all().await?;
-    alerts.extend(client.unstored_alerts().await?);
-    Ok(alerts)
-}
+/// How long a list of alerts waits for the names of their subjects.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Replaces the IDs of services and workers by their names.
-pub async fn name_subjects(client: &Client, alerts: &mut [Alert]) -> Result<(), Error> {
-    if alerts.is_empty() {
-        return Ok(());
+/// Replaces the IDs of members, services and workers by their names, as far as the names can be read.
+/// Alerts must be shown even if the cluster has no quorum, so the IDs remain after an error.
+pub async fn name_subjects(client: &Client, alerts: &mut [Alert]) {
+    if alerts.iter().any(|alert| !alert.kind.is_stored())
+        && let Ok((_, members)) = client.local_members().await
+    {
+        for member in members.iter().filter(|member| !member.record.is_announced()) {
+            let id = member.record.id.to_string();
+            for alert in alerts.iter_mut().filter(|alert| alert.subject.starts_with(&id)) {
+                alert.subject.replace_range(..id.len(), &member.record.name);
+            }
+        }
     }
-    let names = Names::read(&Orchestrator::new(client.clone(), SystemClock)).await?;
-    for Alert { subject, .. } in alerts {
-        *subject = names.subject(subject);
+
+    let orchestrator = Orchestrator::new(client.clone(), SystemClock);
+    if alerts.iter().any(|alert| alert.kind.is_stored())
+        && let Ok(Ok(names)) = timeout(NAMES_TIMEOUT, Names::read(&orchestrator)).await
+    {
+        for alert in alerts.iter_mut().filter(|alert| alert.kind.is_stored()) {
+            alert.subject = names.subject(&alert.subject);
+        }
     }
-    Ok(())
 }
 
 pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure> {
-    let client = connect(&args.connect).await?;
     match &args.command {
         AlertCommand::Ls { all } => {
-            let mut alerts = all_alerts(&client).await?;
-            alerts.retain(|alert| *all || alert.ended.is_none());
+            let client = connect_without_leader(&args.connect).await?;
+            let mut alerts = client.alerts().await?;
+            if *all {
+                let stored = Alerts::new(client.clone(), SystemClock).all().await?;
+                alerts.extend(stored.into_iter().filter(|alert| alert.ended.is_some()));
+            }
             if !output.json() {
-                name_subjects(&client, &mut alerts).await?;
+                name_subjects(&client, &mut alerts).await;
             }
 
             output.print(
@@ -54,6 +66,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
             )
         }
         AlertCommand::End { cause, subject } => {
+            let client = connect(&args.connect).await?;
             let word = AlertKind::as_str(*cause);
             let alerts = Alerts::new(client.clone(), SystemClock).all().await?;
             let subject = &Names::read(&Orchestrator::new(client.clone(), SystemClock))
@@ -63,8 +76,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
             if !alerts.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all \
-                     alerts. Member and certificate alerts clear automatically when their cause \
-                     is resolved"
+                     alerts"
                 );
                 return Err(Failure::not_found(why));
             }
@@ -88,6 +100,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
 #[derive(Serialize)]
 struct AlertJson<'a> {
     cause: &'a str,
+    severity: &'a str,
     subject: &'a str,
     text: &'a str,
     first: i64,
@@ -101,13 +114,15 @@ fn alert_json(alert: &Alert) -> AlertJson<'_> {
     let first = to_millis(alert.first);
     let last = to_millis(alert.last);
     let ended = alert.ended.map(to_millis);
-    AlertJson { cause: kind.as_str(), subject, text, first, last, count, ended }
+    let (cause, severity) = (kind.as_str(), kind.severity().as_str());
+    AlertJson { cause, severity, subject, text, first, last, count, ended }
 }
 
 fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
     let row = |alert: &Alert| {
         [
             alert.kind.as_str().to_owned(),
+            alert.kind.severity().as_str().to_owned(),
             alert.subject.clone(),
             alert.ended.map_or("active".to_owned(), |ended| {
                 format!("ended {}", relative_time(ended, now))
@@ -117,5 +132,6 @@ fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
             alert.text.clone(),
         ]
     };
-    table(["CAUSE", "SUBJECT", "STATUS", "SINCE", "COUNT", "TEXT"], alerts.iter().map(row))
+    let header = ["CAUSE", "SEVERITY", "SUBJECT", "STATUS", "SINCE", "COUNT", "TEXT"];
+    table(header, alerts.iter().map(row))
 }

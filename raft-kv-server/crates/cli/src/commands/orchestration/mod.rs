@@ -22,7 +22,7 @@ use crate::args::ConnectArgs;
 use crate::connect::{TimedChannel, connect, grpc_channel};
 use crate::failure::{Failure, Kind};
 
-pub use alert::{alert, all_alerts, name_subjects};
+pub use alert::{alert, name_subjects};
 pub use state::{rolled_back, state, update_object};
 pub use task::task;
 pub use worker::worker;

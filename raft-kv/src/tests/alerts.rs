@@ -212,12 +212,12 @@ async fn problems_with_backups_are_alerts_whose_details_need_permission() {
     client.call(Request::RecordBackup(report)).await.unwrap();
     assert!(raised(&node, AlertKind::BackupOverdue).await.text.contains("s3://secret"));
 
-    let stranger = new_client(&node, "stranger", IssuedFor::user("stranger")).await;
     let add_user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
     let grant_root = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
     for change in [add_user("stranger"), add_user("root"), grant_root, AuthChange::enable()] {
         client.change_auth(change).await.unwrap();
     }
+    let stranger = new_client(&node, "stranger", IssuedFor::user("stranger")).await;
     let alerts = stranger.alerts().await.unwrap();
     let texts = [AlertKind::BackupOverdue, AlertKind::BackupOutdated].map(AlertKind::summary);
     assert_eq!(Vec::from_iter(alerts.iter().map(|alert| &alert.text)), texts);

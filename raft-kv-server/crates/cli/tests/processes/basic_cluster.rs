@@ -26,7 +26,8 @@ fn last_member_says_that_it_has_no_quorum() {
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {
             wait_until("the last member knows no leader", || {
-                member.cli(&["status"]).json()["leader"].is_null()
+                let status = member.cli(&["status"]);
+                status.code == Some(3) && status.stdout.contains(r#""leader":null"#)
             });
             member.cli_text(&["put", "k", "v"]).assert_fails(3, &["no leader"]);
             member.cli_text(&["get", "k"]).assert_fails(3, &["no leader", "--serializable"]);
@@ -41,7 +42,7 @@ fn last_member_says_that_it_has_no_quorum() {
             };
             with_timeout(&["put", "k", "v"], 3, "no leader");
             with_timeout(&["get", "after", "--serializable"], 0, "");
-            with_timeout(&["status"], 0, "");
+            with_timeout(&["status"], 3, "the cluster is unavailable");
 
             let list = member.cli(&["member", "ls"]).json();
             let all = list["members"].as_array().unwrap();

@@ -13,7 +13,11 @@ import (
 var errUnknownFields = errors.New("the change would lose a field that a newer manager has stored; " +
 	"upgrade this manager, or use `raft-kv state update`")
 
-// encodeSpec encodes spec, with those fields of the stored one that S does not have.
+var errAmbiguousItems = errors.New("this manager can't tell which items of a list should keep the " +
+	"values that it does not know; add or remove items in a separate change")
+
+// encodeSpec encodes spec, and keeps whatever a newer manager has stored: the fields that S lacks,
+// and the values that S reads only approximately and that the caller has left alone.
 func encodeSpec[S any](spec S, stored []byte) ([]byte, error) {
 	if raw, isRaw := any(spec).([]byte); isRaw {
 		return raw, nil
@@ -28,7 +32,12 @@ func encodeSpec[S any](spec S, stored []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	plain, merged := parseJSON(encoded), parseJSON(encoded)
+	plain := parseJSON(encoded)
+	merged, isClear := withStoredValues(parseJSON(stored), known, plain)
+	if !isClear {
+		return nil, errAmbiguousItems
+	}
+	known, _ = withStoredValues(parseJSON(stored), known, known)
 	if !merge(parseJSON(stored), known, merged) {
 		return nil, errUnknownFields
 	}

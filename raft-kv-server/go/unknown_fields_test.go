@@ -18,9 +18,19 @@ type (
 		Zones     map[string]resources `json:"zones,omitempty"`
 	}
 	resources struct {
-		CPU int `json:"cpu,omitzero"`
+		CPU    int    `json:"cpu,omitzero"`
+		Policy policy `json:"policy,omitzero"`
 	}
+	policy string
 )
+
+// UnmarshalText reads all newer policies as the same value, like serde's attribute `other`.
+func (p *policy) UnmarshalText(text []byte) error {
+	if *p = policy(text); *p != "Shared" {
+		*p = "Unknown"
+	}
+	return nil
+}
 
 func TestUnknownFieldsAreKeptOrTheUpdateIsRefused(t *testing.T) {
 	table, err := os.ReadFile("../../raft-kv/crates/orchestration/testdata/unknown_fields.json")

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{KeyValue, readable, wire_enum, wire_struct};
-use serde_json::Value;
 
+use crate::json::{Json, as_float};
 use crate::limits::{MAX_INDEX_ENTRIES, MAX_ORCHESTRATION_NAME_BYTES};
 use crate::store::KeyValueStore;
 use crate::txn_builder::TxnBuilder;
@@ -192,7 +192,7 @@ impl StoredIndex {
         Err(Rejection::invalid(format!("index {}", self.name), why))
     }
 
-    pub fn values(&self, spec: &Value) -> BTreeSet<String> {
+    pub fn values(&self, spec: &Json) -> BTreeSet<String> {
         let path = Vec::from_iter(
             self.path.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~")),
         );
@@ -202,7 +202,7 @@ impl StoredIndex {
     }
 
     /// The values that a change of a spec adds.
-    pub fn new_values(&self, before: &Value, after: &Value) -> BTreeSet<String> {
+    pub fn new_values(&self, before: &Json, after: &Json) -> BTreeSet<String> {
         &self.values(after) - &self.values(before)
     }
 
@@ -213,7 +213,7 @@ impl StoredIndex {
 
     /// The keys of an object's entries in this index. For an object that predates the index, values
     /// that exceed the limits are left out.
-    pub fn keys(&self, key: &ObjectKey, spec: &Value) -> Vec<Bytes> {
+    pub fn keys(&self, key: &ObjectKey, spec: &Json) -> Vec<Bytes> {
         let mut keys = Vec::new();
         let values = self
             .values(spec)
@@ -229,28 +229,36 @@ impl StoredIndex {
 
 /// Parses a spec for indexing. A spec that predates the indexes may not be JSON, in which case it
 /// has no values.
-pub(crate) fn parsed(spec: &[u8]) -> Value {
-    serde_json::from_slice(spec).unwrap_or(Value::Null)
+pub(crate) fn parsed(spec: &[u8]) -> Json {
+    Json::parse(spec).unwrap_or(Json::Null)
 }
 
 /// Adds the values at `path` in `json` to `values`. An array stands for each of its items.
-fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
+fn collect(json: &Json, path: &[String], values: &mut BTreeSet<String>) {
     match (json, path) {
-        (Value::Array(items), _) => items.iter().for_each(|item| collect(item, path, values)),
-        (Value::Object(fields), [name, rest @ ..]) => {
+        (Json::Array(items), _) => items.iter().for_each(|item| collect(item, path, values)),
+        (Json::Object(fields), [name, rest @ ..]) => {
             fields.get(name).into_iter().for_each(|field| collect(field, rest, values))
         }
-        (Value::String(text), []) => values.extend([text.clone()]),
-        (Value::Number(_) | Value::Bool(_), []) => values.extend([json.to_string()]),
+        (Json::String(text), []) => values.extend([text.clone()]),
+        (Json::Number(digits), []) => values.extend([indexed_number(digits)]),
+        (Json::Bool(value), []) => values.extend([value.to_string()]),
         _ => {}
     }
+}
+
+/// Integers are indexed with all their digits. Other numbers are indexed as an `f64` is written, so
+/// that `1.5` and `1.50` are the same value.
+fn indexed_number(digits: &str) -> String {
+    let float = as_float(digits).and_then(serde_json::Number::from_f64);
+    float.map_or(digits.to_owned(), |float| float.to_string())
 }
 
 /// Rejects an object whose entries exceed a limit.
 pub(crate) fn check_entries(
     indexes: &[StoredIndex],
     object: &Object,
-    spec: &Value,
+    spec: &Json,
 ) -> Result<(), Rejection> {
     let values = Vec::from_iter(indexes.iter().flat_map(|index| index.values(spec)));
     if values.len() > MAX_INDEX_ENTRIES

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use raft_kv_types::Revision;
 use raft_kv_types::Unreadable;
 use raft_kv_types::error::{Error, Rejection};
-use serde_json::Value;
 
 use crate::index::{StoredIndex, check_entries, parsed};
+use crate::json::Json;
 use crate::store::KeyValueStore;
 use crate::stored::{object_bytes, object_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
@@ -72,7 +72,7 @@ async fn check_refs<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     indexes: &[StoredIndex],
     object: &Object,
-    [before, after]: &[Value; 2],
+    [before, after]: &[Json; 2],
 ) -> Result<(), Error> {
     let mut refs = object.refs.clone();
     for index in indexes.iter().filter(|index| !index.refers_to.is_empty()) {
@@ -94,7 +94,7 @@ async fn check_unique<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     index: &StoredIndex,
     object: &Object,
-    [before, after]: &[Value; 2],
+    [before, after]: &[Json; 2],
 ) -> Result<(), Error> {
     let kind = &object.key.kind;
     for value in index.new_values(before, after) {
@@ -127,7 +127,7 @@ async fn write<S: KeyValueStore>(
     };
     let specs = match indexes {
         [] => Default::default(),
-        _ => [parsed(&before), serde_json::from_slice(&object.spec).map_err(not_json)?],
+        _ => [parsed(&before), Json::parse(&object.spec).map_err(not_json)?],
     };
 
     check_entries(indexes, object, &specs[1])?;

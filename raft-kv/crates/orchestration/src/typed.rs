@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::store::{Clock, KeyValueStore};
 use crate::task_records::draw_id;
 use crate::types::{Object, ObjectKey};
-use crate::{Change, Index, ObjectBy, Orchestrator, Page, Transaction, rules, unknown_fields};
+use crate::{Change, Index, ObjectBy, Orchestrator, Page, Transaction, rules};
 
 /// A type that is the spec of a kind of objects. It is stored as JSON.
 ///
@@ -143,11 +143,14 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     }
 
     /// Creates the object with this name, or replaces its spec, and returns its ID. Writes nothing
-    /// if the object is unchanged. Stored fields that the type lacks are kept.
+    /// if the object is unchanged. Whatever a newer manager has stored is kept: fields that the
+    /// type lacks, and values that it reads only approximately, such as unknown variants of an enum
+    /// with `#[serde(other)]`.
     ///
     /// # Errors
     /// [`Rejection::InUse`] if another object has one of its unique values, [`Rejection::Invalid`]
-    /// if a field can't be kept, and the errors of [`Orchestrator::create`].
+    /// if stored data can't be kept or the type can't read back what it writes, and the errors of
+    /// [`Orchestrator::create`].
     pub async fn save<K: Kind>(&mut self, name: &str, spec: &K) -> Result<String, Error> {
         let saved = self.plan_save(name, spec).await;
         self.record(saved)
@@ -160,7 +163,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
             Object::new(ObjectKey::new(K::NAME, draw_id(self.orchestrator.clock())), name, "")
         });
 
-        object.spec = unknown_fields::encode(spec, &object.spec)
+        object.spec = crate::spec::encode(spec, &object.spec)
             .map_err(|why| Rejection::invalid(format!("{} {name}", K::NAME), why))?;
         rules::object(&mut object)?;
 

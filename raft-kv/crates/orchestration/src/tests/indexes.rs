@@ -221,3 +221,24 @@ fn only_the_first_conflicts_are_listed() {
     assert_eq!(conflicts.len(), crate::limits::MAX_LISTED_CONFLICTS);
     assert_eq!(conflicts[0], "port 100 is used by 0 and 1 and 2 and 3 and others");
 }
+
+#[test]
+fn a_unique_index_tells_large_numbers_apart() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Address {
+        ip: u128,
+    }
+    impl Kind for Address {
+        const NAME: &str = "address";
+        const INDEXES: &[Index] = &[Index::unique("ip", "/ip")];
+    }
+    let (_, orch) = orchestrator();
+    let save = |name, ip| run(orch.save(name, &Address { ip }));
+
+    save("a", u128::MAX).unwrap();
+    let id = save("b", u128::MAX - 1).unwrap();
+    assert!(matches!(save("c", u128::MAX), Err(Error::Rejected(Rejection::InUse { .. }))));
+
+    let found = run(orch.list::<Address>(ObjectBy::index("ip", u128::MAX - 1))).unwrap();
+    assert_eq!(found[0].id, id);
+}

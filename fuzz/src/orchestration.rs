@@ -148,10 +148,6 @@ impl KeyValueStore for TestStore {
         self.txn(request).await
     }
 
-    async fn hand_over(&self) -> Result<(), Error> {
-        Ok(())
-    }
-
     async fn watch(&self, _: WatchRequest) -> Result<NoEvents, Error> {
         Ok(NoEvents)
     }

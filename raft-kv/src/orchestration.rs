@@ -164,10 +164,6 @@ impl KeyValueStore for Client {
         Client::txn_once(self, key, request).await
     }
 
-    async fn hand_over(&self) -> Result<(), Error> {
-        self.move_leader(None).await.map(drop)
-    }
-
     async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
         Client::watch(self, request).await
     }

@@ -1,10 +1,6 @@
 //! Controllers, transactions and watches as a manager uses them, on real members.
 
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
-
 use futures_util::TryStreamExt;
-use parking_lot::Mutex;
 use raft_kv_orchestration::{Kind, Next, Page, Task, TaskBy};
 
 use crate::history::NewPoint;
@@ -60,25 +56,6 @@ async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
     wait_for_tasks(cluster.node(other), 5).await;
     orchestrator.store().rollback("three", None).await.unwrap();
     wait_for_tasks(cluster.node(other), 3).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn a_controller_that_blocks_its_thread_loses_the_leadership() {
-    let cluster = testing::cluster(3).await.unwrap();
-    let leader = cluster.node(cluster.leader().await);
-    let (_release, blocked) = mpsc::channel::<()>();
-    let blocked = Arc::new(Mutex::new(blocked));
-    let controller = leader.controller("scheduler").objects::<Service>();
-    controller.stalled_after(Duration::from_millis(300)).spawn(move |_, _| {
-        let _ = blocked.lock().recv();
-        async { Ok::<_, Error>(Next::Idle) }
-    });
-    leader.orchestrator().save("web", &Service { replicas: 1 }).await.unwrap();
-    until("another member leads", async || {
-        cluster.node(cluster.leader().await).id() != leader.id()
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

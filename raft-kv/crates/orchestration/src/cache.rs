@@ -71,7 +71,8 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         }
     }
 
-    /// The current copy. While a clone of the `Arc` exists, the next change copies the whole state.
+    /// The current copy. A clone of the `Arc` is a snapshot, which shares all unchanged items
+    /// with later states.
     pub fn state(&self) -> &Arc<CachedState> {
         &self.state
     }
@@ -112,7 +113,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
 
     /// Decrypts the secrets that have changed, and returns all unreported changes.
     async fn report(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
-        while let Some((_, sealed)) = self.state.sealed.first_key_value() {
+        while let Some((_, sealed)) = self.state.sealed.first() {
             let secret = opened(self.orchestrator.store(), sealed.clone()).await?;
             Arc::make_mut(&mut self.state).set_opened(secret);
         }
@@ -161,6 +162,9 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             self.unreported.extend(listed.not_in(&self.state).chain(self.state.not_in(&listed)));
         }
 
+        if let Some(writes) = &self.orchestrator.controller_writes {
+            writes.clear_statuses();
+        }
         self.state = Arc::new(listed);
         self.needs_listing = false;
         Ok(())
@@ -193,8 +197,18 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         let write = |event: Event| {
             (event.kv.key.clone(), (event.kind == EventKind::Put).then_some(event.kv))
         };
-        let writes = self.held_back.drain(..).map(write);
-        Arc::make_mut(&mut self.state).advance(revision, writes, &mut self.unreported);
+
+        // A status that contains a timestamp would otherwise trigger its controller forever.
+        let is_own_status = |event: &Event| {
+            let writes = self.orchestrator.controller_writes.as_ref();
+            event.kind == EventKind::Put
+                && writes.is_some_and(|writes| writes.take_status(&event.kv.key, &event.kv.value))
+        };
+        let (own, others): (Vec<_>, Vec<_>) = self.held_back.drain(..).partition(is_own_status);
+
+        let state = Arc::make_mut(&mut self.state);
+        state.advance(revision, others.into_iter().map(write), &mut self.unreported);
+        state.advance(revision, own.into_iter().map(write), &mut Vec::new());
     }
 }
 

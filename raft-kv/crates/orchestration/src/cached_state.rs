@@ -1,10 +1,14 @@
 //! All objects, tasks and workers at one revision, in memory.
+//!
+//! The maps are persistent, so a copy of the state takes constant time. This matters because each
+//! call of a controller keeps its snapshot while the cache moves on.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyFamily, KeyValue, NodeId, Revision};
+use rpds::RedBlackTreeMapSync as Map;
 
 use crate::cached_tasks::CachedTasks;
 use crate::stored::{node_of, object_of, read, task_of};
@@ -42,13 +46,13 @@ pub struct CachedState {
     revision: Revision,
     /// The stored keys of objects and workers. An object and its status are written and deleted
     /// independently.
-    keys: BTreeMap<Bytes, KeyValue>,
-    objects: BTreeMap<ObjectKey, Object>,
+    keys: Map<Bytes, KeyValue>,
+    objects: Map<ObjectKey, Object>,
     /// The secrets that have changed, as they are stored. The cache decrypts them before it reports
     /// them.
-    pub(crate) sealed: BTreeMap<ObjectKey, Object>,
+    pub(crate) sealed: Map<ObjectKey, Object>,
     pub(crate) tasks: CachedTasks,
-    workers: BTreeMap<NodeId, Worker>,
+    workers: Map<NodeId, Worker>,
 }
 
 impl ChangedItem {
@@ -171,8 +175,8 @@ impl CachedState {
 
     /// Stores a secret that has been decrypted.
     pub(crate) fn set_opened(&mut self, secret: Object) {
-        self.sealed.remove(&secret.key);
-        self.objects.insert(secret.key.clone(), secret);
+        self.sealed.remove_mut(&secret.key);
+        self.objects.insert_mut(secret.key.clone(), secret);
     }
 
     /// The items in this state that are missing or different in `other`.
@@ -220,23 +224,25 @@ impl CachedState {
         let id = || layout::last_part(&key);
         Ok(match (family, kv) {
             (KeyFamily::Task, Some(kv)) => {
-                Some(ChangedItem::of_task(self.tasks.put(task_of(&kv, None)?)))
+                Some(ChangedItem::of_task(&self.tasks.put(task_of(&kv, None)?)))
             }
             (KeyFamily::Task, None) => {
-                id().and_then(|id| self.tasks.remove(&id)).as_ref().map(ChangedItem::of_task)
+                id().and_then(|id| self.tasks.remove(&id)).as_deref().map(ChangedItem::of_task)
             }
             (KeyFamily::TaskStatus, kv) => {
                 let status = kv.as_ref().map(read).transpose()?;
-                id().and_then(|id| self.tasks.set_status(&id, status)).map(ChangedItem::of_task)
+                id().and_then(|id| self.tasks.set_status(&id, status))
+                    .as_deref()
+                    .map(ChangedItem::of_task)
             }
             (_, kv) => {
-                self.keys.remove(&key);
+                self.keys.remove_mut(&key);
                 if let Some(kv) = kv {
                     // Copy the bytes, because slices of a log entry would keep the whole entry in
                     // memory.
                     let [key, value] =
                         [&kv.key, &kv.value].map(|part| Bytes::copy_from_slice(part));
-                    self.keys.insert(key.clone(), KeyValue { key, value, ..kv });
+                    self.keys.insert_mut(key.clone(), KeyValue { key, value, ..kv });
                 }
 
                 match ChangedItem::of_key(&key) {
@@ -249,33 +255,33 @@ impl CachedState {
     }
 
     fn decode_object(&mut self, key: ObjectKey) -> Result<Option<ChangedItem>, Error> {
-        self.sealed.remove(&key);
+        self.sealed.remove_mut(&key);
         let Some(kv) = self.keys.get(&layout::object(&key)) else {
-            return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
+            return Ok(self.objects.remove_mut(&key).then_some(ChangedItem::Object(key)));
         };
 
         let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
         if key.is_secret() && !object.spec.is_empty() {
-            self.sealed.insert(key.clone(), object.clone());
+            self.sealed.insert_mut(key.clone(), object.clone());
             object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
             object.spec = Bytes::new();
         }
 
-        self.objects.insert(key.clone(), object);
+        self.objects.insert_mut(key.clone(), object);
         Ok(Some(ChangedItem::Object(key)))
     }
 
     fn decode_worker(&mut self, id: NodeId) -> Result<Option<ChangedItem>, Error> {
         let Some(worker) = self.keys.get(&layout::node(id)).map(node_of).transpose()? else {
             self.tasks.set_available(id, false);
-            return Ok(self.workers.remove(&id).map(|_| ChangedItem::Worker(id)));
+            return Ok(self.workers.remove_mut(&id).then_some(ChangedItem::Worker(id)));
         };
 
         self.tasks.set_available(
             id,
             worker.state == WorkerState::Ready && worker.availability == Availability::Active,
         );
-        self.workers.insert(id, worker);
+        self.workers.insert_mut(id, worker);
         Ok(Some(ChangedItem::Worker(id)))
     }
 }

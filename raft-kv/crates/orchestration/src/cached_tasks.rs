@@ -1,34 +1,35 @@
 //! The tasks of a [`CachedState`](crate::CachedState), with indexes by ID, by service and by
 //! worker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_types::NodeId;
-use slab::Slab;
+use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 
 use crate::failure_history::FailureHistory;
 use crate::types::{Task, TaskState, TaskStatus};
 
-/// Each task is stored once, and the indexes refer to it by its position in `all`.
+/// Each task and its ID are stored once, and shared by the indexes.
 #[derive(Clone, Debug, Default)]
 pub struct CachedTasks {
-    all: Slab<Task>,
-    by_id: BTreeMap<Box<str>, usize>,
-    by_service: BTreeMap<String, ServiceTasks>,
-    by_worker: BTreeSet<(NodeId, usize)>,
+    by_id: Map<TaskId, Arc<Task>>,
+    by_service: Map<String, ServiceTasks>,
+    by_worker: Set<(NodeId, TaskId)>,
     /// The load of each worker whose load is not zero.
-    loads: BTreeMap<NodeId, usize>,
+    loads: Map<NodeId, usize>,
     /// The workers that accept new tasks, ordered by their load.
-    pub available: BTreeSet<(usize, NodeId)>,
+    pub available: Set<(usize, NodeId)>,
     /// The recent failures. They outlast the failed tasks, which a scheduler may delete before it
     /// replaces them.
     pub failures: FailureHistory,
 }
 
+type TaskId = Arc<str>;
+
 #[derive(Clone, Debug, Default)]
 struct ServiceTasks {
-    slots: BTreeSet<(u64, usize)>,
+    slots: Map<(u64, TaskId), Arc<Task>>,
     /// The last two distinct specs, such as the old and the new spec during a deployment. Tasks
     /// with the same spec share its memory.
     specs: [Bytes; 2],
@@ -42,11 +43,11 @@ fn loaded_by(task: &Task) -> Option<NodeId> {
 
 impl CachedTasks {
     pub fn get(&self, id: &str) -> Option<&Task> {
-        self.by_id.get(id).map(|position| &self.all[*position])
+        self.by_id.get(id).map(Arc::as_ref)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Task> {
-        self.by_id.values().map(|position| &self.all[*position])
+        self.by_id.values().map(Arc::as_ref)
     }
 
     pub fn services(&self) -> impl Iterator<Item = &String> {
@@ -54,16 +55,13 @@ impl CachedTasks {
     }
 
     pub fn of_service(&self, service: &str) -> Vec<&Task> {
-        let slots = self.by_service.get(service).into_iter().flat_map(|tasks| &tasks.slots);
-        let mut tasks = Vec::from_iter(slots.map(|(_, position)| &self.all[*position]));
-        tasks.sort_by_key(|task| (task.slot, &task.id));
-        tasks
+        let tasks = self.by_service.get(service).into_iter().flat_map(|tasks| tasks.slots.values());
+        tasks.map(Arc::as_ref).collect()
     }
 
     pub fn of_worker(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.by_worker
-            .range((worker, 0)..=(worker, usize::MAX))
-            .map(|(_, position)| &self.all[*position])
+        let from_worker = self.by_worker.range((worker, TaskId::default())..);
+        from_worker.take_while(move |(of, _)| *of == worker).filter_map(|(_, id)| self.get(id))
     }
 
     pub fn load(&self, worker: NodeId) -> usize {
@@ -72,65 +70,80 @@ impl CachedTasks {
 
     pub fn set_available(&mut self, worker: NodeId, is_available: bool) {
         let entry = (self.load(worker), worker);
-        self.available.remove(&entry);
-        self.available.extend(is_available.then_some(entry));
+        if is_available {
+            self.available.insert_mut(entry);
+        } else {
+            self.available.remove_mut(&entry);
+        }
     }
 
     /// Adds a task, or replaces everything except its status.
-    pub fn put(&mut self, mut task: Task) -> &Task {
+    pub fn put(&mut self, mut task: Task) -> Arc<Task> {
         if let Some(before) = self.remove(&task.id) {
-            task.status = before.status;
+            task.status = before.status.clone();
         }
 
-        let position = self.all.vacant_key();
-        let ServiceTasks { slots, specs } =
-            self.by_service.entry(task.service.clone()).or_default();
-
+        if !self.by_service.contains_key(&task.service) {
+            self.by_service.insert_mut(task.service.clone(), ServiceTasks::default());
+        }
+        let specs = &mut self.service_of(&task).specs;
         if !specs.contains(&task.spec) {
             // Copy the spec, because a slice would keep a whole log entry or response in memory.
             *specs = [Bytes::copy_from_slice(&task.spec), specs[0].clone()];
         }
         task.spec = specs[usize::from(specs[0] != task.spec)].clone();
 
-        slots.insert((task.slot, position));
-        self.by_id.insert(task.id.as_str().into(), position);
-        self.by_worker.extend(task.node.map(|worker| (worker, position)));
+        let id = TaskId::from(task.id.as_str());
+        if let Some(worker) = task.node {
+            self.by_worker.insert_mut((worker, id.clone()));
+        }
         self.add_load(loaded_by(&task), 1);
-        self.all.vacant_entry().insert(task)
+        self.store(id, task)
     }
 
     /// Sets the status of a task. `None` means that the task has no stored status.
-    pub fn set_status(&mut self, id: &str, status: Option<TaskStatus>) -> Option<&Task> {
-        let position = *self.by_id.get(id)?;
-        let task = &mut self.all[position];
-        let before = loaded_by(task);
-        task.status = status.unwrap_or(TaskStatus::new(TaskState::New, task.created));
-        let after = loaded_by(task);
+    pub fn set_status(&mut self, id: &str, status: Option<TaskStatus>) -> Option<Arc<Task>> {
+        let (id, before) = self.by_id.get_key_value(id)?;
+        let (id, loaded_before) = (id.clone(), loaded_by(before));
+        let status = status.unwrap_or(TaskStatus::new(TaskState::New, before.created));
+        let task = Task { status, ..Task::clone(before) };
 
-        self.failures.record(task);
-        if before != after {
-            self.add_load(before, -1);
-            self.add_load(after, 1);
+        self.failures.record(&task);
+        if loaded_before != loaded_by(&task) {
+            self.add_load(loaded_before, -1);
+            self.add_load(loaded_by(&task), 1);
         }
-        Some(&self.all[position])
+        Some(self.store(id, task))
     }
 
-    pub fn remove(&mut self, id: &str) -> Option<Task> {
-        let position = self.by_id.remove(id)?;
-        let task = self.all.remove(position);
+    pub fn remove(&mut self, id: &str) -> Option<Arc<Task>> {
+        let (id, task) = self.by_id.get_key_value(id)?;
+        let (id, task) = (id.clone(), task.clone());
+        self.by_id.remove_mut(&id);
 
-        let slots =
-            &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
-        slots.remove(&(task.slot, position));
+        let slots = &mut self.service_of(&task).slots;
+        slots.remove_mut(&(task.slot, id.clone()));
         if slots.is_empty() {
-            self.by_service.remove(&task.service);
+            self.by_service.remove_mut(&task.service);
         }
 
         if let Some(worker) = task.node {
-            self.by_worker.remove(&(worker, position));
+            self.by_worker.remove_mut(&(worker, id));
         }
         self.add_load(loaded_by(&task), -1);
         Some(task)
+    }
+
+    /// Puts a task into both indexes that contain tasks rather than IDs.
+    fn store(&mut self, id: TaskId, task: Task) -> Arc<Task> {
+        let task = Arc::new(task);
+        self.service_of(&task).slots.insert_mut((task.slot, id.clone()), task.clone());
+        self.by_id.insert_mut(id, task.clone());
+        task
+    }
+
+    fn service_of(&mut self, task: &Task) -> &mut ServiceTasks {
+        self.by_service.get_mut(&task.service).expect("each task's service is in the index")
     }
 
     fn add_load(&mut self, worker: Option<NodeId>, tasks: isize) {
@@ -138,12 +151,13 @@ impl CachedTasks {
         let before = self.load(worker);
         let after = before.saturating_add_signed(tasks);
 
-        match after {
-            0 => self.loads.remove(&worker),
-            _ => self.loads.insert(worker, after),
-        };
-        if self.available.remove(&(before, worker)) {
-            self.available.insert((after, worker));
+        if after == 0 {
+            self.loads.remove_mut(&worker);
+        } else {
+            self.loads.insert_mut(worker, after);
+        }
+        if self.available.remove_mut(&(before, worker)) {
+            self.available.insert_mut((after, worker));
         }
     }
 }

@@ -8,6 +8,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Header, IdempotencyKey, Revision, Txn, TxnResponse};
 
 use crate::commit_state::OnUnknown;
+use crate::controller_writes::Effects;
 use crate::limits::{MAX_CONFLICT_PAUSE, MAX_ORCHESTRATION_ATTEMPTS, UNKNOWN_OUTCOME_TIMEOUT};
 use crate::store::{Clock, KeyValueStore};
 use crate::txn_builder::TxnBuilder;
@@ -77,12 +78,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             return Ok(Some(txn.revision()));
         }
 
-        let changes_reserved_keys = txn.changes_reserved_keys();
+        let effects = Effects::of(&txn);
+        let changes_reserved_keys = effects.changes_reserved_keys;
         let fence = if mutation!(IgnoreFence) { None } else { self.fence.as_ref() };
         let request = txn.request(fence.map(Fence::compare))?;
         let (header, response) = match on_unknown {
-            OnUnknown::Fail if !self.always_resolves => self.store.txn(request).await?,
-            OnUnknown::Fail | OnUnknown::Resolve => self.send_until_known(request).await?,
+            OnUnknown::Fail if self.controller_writes.is_none() => self.store.txn(request).await?,
+            OnUnknown::Fail | OnUnknown::Resolve => self.send_until_known(request, effects).await?,
         };
 
         if !response.succeeded {
@@ -99,14 +101,24 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(Some(header.revision))
     }
 
-    async fn send_until_known(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    async fn send_until_known(
+        &self,
+        request: Txn,
+        effects: Effects,
+    ) -> Result<(Header, TxnResponse), Error> {
         let key = self.commits.take_key(&self.clock);
+        let pending = self.controller_writes.as_ref().map(|writes| writes.begin(key, effects));
+
         let result = match self.store.txn_once(key, request.clone()).await {
             Err(unknown @ Error::Unknown(_)) => {
                 Ok(self.repeat(key, request).await.ok_or(unknown)?)
             }
             known => known,
         };
+
+        if let Some(pending) = pending {
+            pending.finish(result.as_ref().is_ok_and(|(_, response)| response.succeeded));
+        }
         self.commits.return_key(key);
         result
     }

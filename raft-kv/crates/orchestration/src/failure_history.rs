@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use raft_kv_types::NodeId;
+use rpds::RedBlackTreeMapSync;
 
 use crate::limits::{FAILURE_MEMORY, MAX_REMEMBERED_FAILURES};
 use crate::types::Task;
 
 /// The time of the last failure for each service, slot and worker.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FailureHistory(BTreeMap<(String, u64, NodeId), SystemTime>);
+pub(crate) struct FailureHistory(RedBlackTreeMapSync<(String, u64, NodeId), SystemTime>);
 
 impl FailureHistory {
     /// Remembers a task if it has failed.
@@ -23,16 +24,17 @@ impl FailureHistory {
         }
         let Some(worker) = task.node else { return };
 
-        if self.0.len() >= MAX_REMEMBERED_FAILURES {
+        if self.0.size() >= MAX_REMEMBERED_FAILURES {
             // Most entries are long outdated by now. Forgetting a recent entry only costs one more
             // retry.
-            self.0.clear();
+            *self = Self::default();
         }
 
         // When the cache is loaded, the tasks of a slot arrive in the order of their IDs.
-        let failed = task.status.at;
-        let last = self.0.entry((task.service.clone(), task.slot, worker)).or_insert(failed);
-        *last = failed.max(*last);
+        let key = (task.service.clone(), task.slot, worker);
+        if self.0.get(&key).is_none_or(|last| *last < task.status.at) {
+            self.0.insert_mut(key, task.status.at);
+        }
     }
 
     /// Chooses a worker for a slot: the next worker from `by_load` on which the slot has not failed

@@ -40,6 +40,7 @@ mod claims;
 mod commit;
 mod commit_state;
 mod controller;
+mod controller_writes;
 mod counts;
 mod describe;
 mod failure_history;

@@ -96,7 +96,7 @@ pub const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 pub const FIRST_RECONCILE_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum backoff before a controller retries a key that has failed.
 pub const MAX_RECONCILE_PAUSE: Duration = Duration::from_secs(30);
-/// Default for the time that a controller can spend on one key before the leadership moves.
+/// Default for the time that a controller can spend on one key before the call is dropped.
 pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tasks whose status one transaction takes from their node.
 pub const MAX_REPORTS_PER_TXN: usize = 64;

@@ -9,6 +9,7 @@ use raft_kv_types::{NodeId, Revision};
 
 use crate::alerts::Alerts;
 use crate::commit_state::{CommitState, OnUnknown};
+use crate::controller_writes::ControllerWrites;
 use crate::fence::Fence;
 use crate::index::KindIndexes;
 use crate::layout;
@@ -25,9 +26,10 @@ pub struct Orchestrator<S, C> {
     pub(crate) clock: C,
     pub(crate) fence: Option<Fence>,
     pub(crate) commits: Arc<CommitState>,
-    /// Whether every write resolves an unknown outcome, as a transaction closure does. Otherwise, a
-    /// controller could decide again based on a cache that lacks the write.
-    pub(crate) always_resolves: bool,
+    /// Set if the writes belong to a controller. Every write then resolves an unknown outcome, as a
+    /// transaction closure does, because the controller could otherwise decide again based on a
+    /// cache that lacks the write.
+    pub(crate) controller_writes: Option<Arc<ControllerWrites>>,
 }
 
 /// A change in a batch.
@@ -78,7 +80,7 @@ pub enum Changed {
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Creates the layer on top of `store`. Times and generated IDs come from `clock`.
     pub fn new(store: S, clock: C) -> Self {
-        Self { store, clock, fence: None, commits: Arc::default(), always_resolves: false }
+        Self { store, clock, fence: None, commits: Arc::default(), controller_writes: None }
     }
 
     /// Returns a copy for a leader. After a later leader has acquired its own fence, every change

@@ -38,9 +38,6 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
         request: Txn,
     ) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
 
-    /// Moves the leadership to the most up-to-date other voter.
-    fn hand_over(&self) -> impl Future<Output = Result<(), Error>> + Send;
-
     /// Watches keys.
     fn watch(
         &self,

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest, RangeRequest,
-    Revision, Txn, TxnOp, TxnOpResponse, is_user_key,
+    Compare, CompareOp, CompareTarget, DeleteRequest, KeyFamily, KeyRange, KeyValue, PutRequest,
+    RangeRequest, Revision, Txn, TxnOp, TxnOpResponse, is_user_key,
 };
 
 use crate::limits::{
@@ -214,6 +214,13 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
             let exists = self.read.get(key).is_some_and(Option::is_some);
             !is_user_key(key) && (value.is_some() || exists)
         })
+    }
+
+    /// The keys and values of the object statuses that the transaction writes.
+    pub fn object_statuses(&self) -> Vec<(Bytes, Bytes)> {
+        let is_status = |key: &[u8]| KeyFamily::of(key) == Some(KeyFamily::ObjectStatus);
+        let statuses = self.writes.iter().filter(|(key, _)| is_status(key));
+        statuses.filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect()
     }
 
     /// Builds the transaction. If a condition fails, nothing is written.

@@ -1,13 +1,15 @@
 //! A control loop that runs on the leader: a cache, a queue of keys, and the manager's function for
 //! one key.
 
+mod calls;
+mod dispatcher;
 mod retry_queue;
 mod status;
 #[cfg(test)]
 mod tests;
-mod watchdog;
+mod threads;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::ops::Deref;
@@ -15,27 +17,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use calls::{Call, Failure, KeysInUse};
+use dispatcher::{Dispatcher, EndedCall};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Leadership, NodeId, RangeRequest, Revision};
+use raft_kv_types::{Leadership, NodeId};
 pub use retry_queue::Next;
-use retry_queue::RetryQueue;
 pub use status::ControllerStatus;
 use status::Reporter;
-use tokio::runtime::Handle;
-use tokio::sync::{Notify, oneshot, watch};
-use tokio::task::JoinHandle;
-use watchdog::{Activity, Watchdog};
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::{Notify, watch};
 
-use crate::leadership::catch_panic;
 use crate::limits::{DEFAULT_STALL_TIMEOUT, MAX_RECONCILE_PAUSE};
 use crate::store::{Clock, KeyValueStore};
-use crate::{
-    Cache, CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator,
-    run_while_leader,
-};
+use crate::{Cache, CachedState, Fence, Index, Kind, Orchestrator, run_while_leader};
 
 /// Pause after the cache of a follower has failed.
 const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -51,8 +49,9 @@ const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 ///   dropped when the member learns of the takeover.
 /// - Errors and panics are logged, and the key is retried after 100 ms. The pause doubles up to 30
 ///   s, and only a new version of the key's object ends it early.
-/// - If a call [stalls](Self::stalled_after), it is dropped and the leadership moves to another
-///   member.
+/// - A call that [takes too long](Self::stalled_after) is dropped, and counts as an error. Its key is
+///   retried only when no other key is due.
+/// - The statuses that the function writes for objects do not trigger another call.
 ///
 /// ```no_run
 /// # use raft_kv_orchestration::{Clock, Controller, KeyValueStore, Kind, Next, Task};
@@ -82,7 +81,7 @@ pub struct Controller<S, C> {
     follows_workers: bool,
     concurrency: usize,
     stall_timeout: Duration,
-    activity: Arc<Activity>,
+    keys_in_use: KeysInUse,
     status: Arc<Mutex<ControllerStatus>>,
 }
 
@@ -103,8 +102,8 @@ impl<S, C> Leader<S, C> {
         &self.state
     }
 
-    /// Like [`CachedState::least_loaded`], but continues after the workers that this call and
-    /// concurrent calls have already taken.
+    /// Like [`CachedState::least_loaded`], but continues after the workers that this call, and
+    /// any calls that began together with it, have already taken.
     pub fn placements(&self) -> impl Iterator<Item = NodeId> {
         let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
         rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
@@ -150,14 +149,14 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     ) -> Self {
         Self {
             name: name.into(),
-            orchestrator,
+            orchestrator: Orchestrator { controller_writes: Some(Arc::default()), ..orchestrator },
             leadership,
             kinds: BTreeMap::new(),
             follows_tasks: false,
             follows_workers: false,
             concurrency: 1,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
-            activity: Arc::default(),
+            keys_in_use: KeysInUse::default(),
             status: Arc::new(Mutex::new(ControllerStatus {
                 name: name.into(),
                 ..ControllerStatus::default()
@@ -183,13 +182,13 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         Self { follows_workers: true, ..self }
     }
 
-    /// Processes up to `keys` keys concurrently. These calls receive the same state, so they do not
-    /// see each other's writes. The next calls begin when all of them have ended.
+    /// Processes up to `keys` different keys concurrently. As soon as one call ends, the next one
+    /// begins. A call does not necessarily see the writes of the calls that are still running.
     pub fn concurrency(self, keys: usize) -> Self {
         Self { concurrency: keys.max(1), ..self }
     }
 
-    /// Sets how long calls may be in progress without any of them ending. The default is 30
+    /// Sets how long one call may take before it is dropped and raises an alert. The default is 30
     /// seconds.
     pub fn stalled_after(self, stall_timeout: Duration) -> Self {
         Self { stall_timeout, ..self }
@@ -202,69 +201,21 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         move || Some(status.upgrade()?.lock().clone())
     }
 
-    /// Runs the controller until the member stops, or the returned task is aborted. Call it within
-    /// a Tokio runtime.
-    ///
-    /// The calls run on a dedicated thread, so a call that blocks is noticed and does not hold up
-    /// any other task.
-    pub fn spawn<F, Fut, E>(self, reconcile: F) -> JoinHandle<()>
-    where
-        F: Fn(Leader<S, C>, String) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<Next, E>>,
-        E: Display,
-    {
-        let watchdog = self.watchdog();
-        let runtime = Handle::current();
-
-        // Either side ends when the other has dropped its half.
-        let (mut working, ended) = oneshot::channel::<Infallible>();
-        let work = async move || {
-            tokio::select! {
-                biased;
-                () = working.closed() => {}
-                () = self.work(reconcile) => {}
-            }
-        };
-        std::thread::spawn(move || runtime.block_on(work()));
-
-        tokio::spawn(async move {
-            tokio::select! {
-                _ = ended => {}
-                never = watchdog.run() => match never {},
-            }
-        })
-    }
-
-    /// Runs the controller in the calling task, as the simulator requires. Returns when the member
-    /// stops.
+    /// Runs the controller and all its calls in the calling task, as the simulator requires. Returns
+    /// when the member stops. Unlike with [`spawn`](Self::spawn), a call must not block its thread.
     pub async fn run<F, Fut, E>(self, reconcile: F)
     where
         F: Fn(Leader<S, C>, String) -> Fut,
         Fut: Future<Output = Result<Next, E>>,
         E: Display,
     {
-        tokio::select! {
-            biased;
-            () = self.work(reconcile) => {}
-            never = self.watchdog().run() => match never {},
-        }
+        self.work(|call| call.run(&reconcile)).await;
     }
 
-    fn watchdog(&self) -> Watchdog<S, C> {
-        Watchdog {
-            controller: self.name.clone(),
-            orchestrator: self.orchestrator.clone(),
-            leadership: self.leadership.clone(),
-            timeout: self.stall_timeout,
-            activity: self.activity.clone(),
-        }
-    }
-
-    async fn work<F, Fut, E>(&self, reconcile: F)
+    /// Leads or follows until the member stops. `execute` decides where a call runs.
+    async fn work<Fut>(&self, execute: impl Fn(Call<S, C>) -> Fut)
     where
-        F: Fn(Leader<S, C>, String) -> Fut,
-        Fut: Future<Output = Result<Next, E>>,
-        E: Display,
+        Fut: Future<Output = Result<Next, String>>,
     {
         let Orchestrator { store, clock, .. } = self.orchestrator.clone();
         let cache = tokio::sync::Mutex::new(Cache::unread(self.orchestrator.clone()));
@@ -274,10 +225,15 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             elected.notify_one();
             let mut cache = cache.lock().await;
             let reporter = Reporter(self.status.clone());
+            let dispatcher = Dispatcher::new(self, context.fence.clone(), &mut cache, &reporter);
+            let (start, calls) = mpsc::unbounded_channel();
+            let (report, results) = mpsc::unbounded_channel();
+
             let Err(error) = tokio::select! {
                 biased;
-                never = self.add_indexes(context.fence.clone(), &reporter) => match never {},
-                ended = self.lead(context.fence, &mut cache, &reporter, &reconcile) => ended,
+                never = self.add_indexes(context.fence, &reporter) => match never {},
+                ended = dispatcher.run(start, results) => ended,
+                never = self.run_calls(calls, report, &execute) => match never {},
             };
             tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
         };
@@ -330,214 +286,44 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         std::future::pending().await
     }
 
-    /// Reconciles keys until the fence is lost or the cache fails.
-    async fn lead<F, Fut, E>(
+    /// Runs the dispatcher's `calls`. This is a separate loop, so that the calls make progress while
+    /// the dispatcher is waiting for the store.
+    async fn run_calls<Fut>(
         &self,
-        fence: Fence,
-        cache: &mut Cache<S, C>,
-        reporter: &Reporter,
-        reconcile: &F,
-    ) -> Result<Infallible, Error>
+        mut calls: UnboundedReceiver<Call<S, C>>,
+        report: UnboundedSender<EndedCall>,
+        execute: &impl Fn(Call<S, C>) -> Fut,
+    ) -> Infallible
     where
-        F: Fn(Leader<S, C>, String) -> Fut,
-        Fut: Future<Output = Result<Next, E>>,
-        E: Display,
+        Fut: Future<Output = Result<Next, String>>,
     {
-        let orchestrator =
-            Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
-
-        // Earlier leaders can only have written before the fence was acquired, so catch up to that
-        // revision.
-        let fence_key = RangeRequest::key(crate::layout::fence(&self.name));
-        let (_, acquired) = orchestrator.store().range(fence_key).await?;
-        for kv in &acquired.kvs {
-            orchestrator.commits.changed_reserved_keys(kv.mod_revision);
-        }
-        cache.catch_up().await?;
-
-        let mut queue = RetryQueue::new(orchestrator.clock().clone());
-        queue.extend(self.all_keys(cache.state()));
+        let mut running = FuturesUnordered::new();
         loop {
-            reporter.0.lock().queue_depth = queue.depth();
-            let keys = self.take_due_keys(&mut queue);
-            if keys.is_empty() {
-                tokio::select! {
-                    biased;
-                    changed = cache.changed() => self.enqueue(&mut queue, changed?, cache.state()),
-                    () = queue.wait() => {}
+            tokio::select! {
+                biased;
+                Some(call) = calls.recv() => {
+                    running.push(self.with_timeout(call.key.clone(), execute(call)));
                 }
+                Some(ended) = running.next() => drop(report.send(ended)),
             }
-
-            let version_of = |key: &String| Some(self.object_of(key, cache.state())?.version);
-            let versions_before = Vec::from_iter(keys.iter().map(version_of));
-            let leader = Leader {
-                orchestrator: orchestrator.clone(),
-                fence: fence.clone(),
-                state: cache.state().clone(),
-                placed: Arc::default(),
-            };
-            let results = self.call(leader, &keys, reporter, reconcile).await;
-
-            // After a reset, the fence must be acquired again.
-            if results.iter().any(Result::is_err)
-                && let Err(lost @ Error::Rejected(_)) = fence.check(orchestrator.store()).await
-            {
-                return Err(lost);
-            }
-
-            let changed = cache.catch_up().await?;
-            for ((key, version_before), result) in
-                keys.into_iter().zip(versions_before).zip(results)
-            {
-                let object = self.object_of(&key, cache.state());
-                match result {
-                    Ok(next) => Self::note_success(&mut queue, reporter, key, object, next),
-                    Err(error) => {
-                        // The call may have written the object.
-                        let last_commit = orchestrator.commits.last_revision();
-                        let written = object
-                            .map(|object| object.version)
-                            .filter(|version| *version <= last_commit);
-                        let version = written.or(version_before);
-                        self.note_failure(&mut queue, reporter, &key, object, version, &error);
-                    }
-                }
-            }
-            self.enqueue(&mut queue, changed, cache.state());
         }
     }
 
-    /// Takes as many due keys from the queue as may be reconciled at once.
-    fn take_due_keys(&self, queue: &mut RetryQueue<C>) -> Vec<String> {
-        let mut keys = Vec::new();
-        while keys.len() < self.concurrency
-            && let Some(key) = queue.pop()
-        {
-            keys.push(key);
-        }
-        keys
-    }
-
-    fn note_success(
-        queue: &mut RetryQueue<C>,
-        reporter: &Reporter,
+    /// Measures the `call` for `key`, and drops it if it takes too long.
+    async fn with_timeout(
+        &self,
         key: String,
-        object: Option<&Object>,
-        next: Next,
-    ) {
-        reporter.set_problem(&key, None);
-
-        // Nothing is remembered about a deleted object.
-        let next = if next == Next::Settled && object.is_none() { Next::Idle } else { next };
-        queue.succeeded(key, next);
-    }
-
-    /// Retries `key` after a pause, which ends early if its object's version changes from
-    /// `version`.
-    fn note_failure(
-        &self,
-        queue: &mut RetryQueue<C>,
-        reporter: &Reporter,
-        key: &str,
-        object: Option<&Object>,
-        version: Option<Revision>,
-        error: &str,
-    ) {
-        tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
-        let times = queue.failed(key.to_owned(), version);
-
-        let what = match object {
-            Some(object) => format!("{} {}", object.key.kind, object.name),
-            None => key.to_owned(),
+        call: impl Future<Output = Result<Next, String>>,
+    ) -> EndedCall {
+        let clock = self.orchestrator.clock();
+        let began = clock.uptime();
+        let result = tokio::select! {
+            biased;
+            result = call => result.map_err(Failure::Error),
+            () = clock.sleep(self.stall_timeout) => Err(Failure::TimedOut(self.stall_timeout)),
         };
-        reporter.failed(key, &what, error, times);
-    }
 
-    /// Calls the manager's function for all `keys` at once.
-    async fn call<F, Fut, E>(
-        &self,
-        leader: Leader<S, C>,
-        keys: &[String],
-        reporter: &Reporter,
-        reconcile: &F,
-    ) -> Vec<Result<Next, String>>
-    where
-        F: Fn(Leader<S, C>, String) -> Fut,
-        Fut: Future<Output = Result<Next, E>>,
-        E: Display,
-    {
-        let mut calls = Vec::new();
-        for key in keys {
-            calls.push(async {
-                let began = leader.clock().now();
-                let call = async {
-                    reconcile(leader.clone(), key.clone()).await.map_err(|error| error.to_string())
-                };
-                let result = self.activity.supervise(key, catch_panic(call)).await;
-                reporter
-                    .0
-                    .lock()
-                    .durations
-                    .record(leader.clock().now().duration_since(began).unwrap_or_default());
-                match result {
-                    Some(Ok(result)) => result,
-                    Some(Err(panic)) => Err(format!("panic: {panic}")),
-                    None => Err("the call has stalled".into()),
-                }
-            });
-        }
-        join_all(calls).await
-    }
-
-    fn all_keys(&self, state: &CachedState) -> BTreeSet<String> {
-        let objects =
-            self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
-        if self.follows_tasks {
-            objects.chain(state.tasks.services()).cloned().collect()
-        } else {
-            objects.cloned().collect()
-        }
-    }
-
-    fn object_of<'a>(&self, key: &str, state: &'a CachedState) -> Option<&'a Object> {
-        self.kinds.keys().find_map(|kind| state.object(&ObjectKey::new(*kind, key)))
-    }
-
-    /// Queues the keys that are affected by the `changed` items.
-    fn enqueue(
-        &self,
-        queue: &mut RetryQueue<C>,
-        changed: BTreeSet<ChangedItem>,
-        state: &CachedState,
-    ) {
-        let mut keys = BTreeSet::new();
-        let mut workers = Vec::new();
-
-        for item in changed {
-            match item {
-                ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
-                    keys.extend([key.id])
-                }
-                ChangedItem::Task { service, .. } if self.follows_tasks => {
-                    queue.tasks_changed(service)
-                }
-                ChangedItem::Worker(id) if self.follows_workers => workers.push(id),
-                _ => {}
-            }
-        }
-
-        if !workers.is_empty() {
-            let tasks = workers.into_iter().flat_map(|id| state.tasks_on(id));
-            let affected = BTreeSet::from_iter(tasks.map(|task| &task.service));
-            keys.extend(
-                self.all_keys(state)
-                    .into_iter()
-                    .filter(|key| affected.contains(key) || !queue.is_settled(key)),
-            );
-        }
-
-        for key in keys {
-            queue.changed(key, |key| Some(self.object_of(key, state)?.version));
-        }
+        self.status.lock().durations.record(clock.uptime().saturating_sub(began));
+        (key, result)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
+use futures_util::future::{AbortHandle, Abortable, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use raft_kv_types::Revision;
@@ -27,19 +27,41 @@ pub enum Next {
     After(Duration),
 }
 
+/// Where a failed key is queued when its pause has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    Normal,
+    /// Behind all other keys, including those that become due later. This is for a key whose call
+    /// would probably hold up the others again.
+    Last,
+}
+
+/// What has changed while a key was taken.
+#[derive(Default)]
+struct DeferredChanges {
+    tasks: bool,
+    others: bool,
+}
+
 /// The recent failures of one key.
 struct FailingKey {
     count: u32,
     /// The version of the key's object after the last failure.
     version: Option<Revision>,
     backoff: Backoff,
+    priority: Priority,
 }
 
 /// Holds each key at most once, in the order of arrival.
 pub struct RetryQueue<C> {
     clock: C,
     order: VecDeque<String>,
+    /// The keys in `order`.
     queued: BTreeSet<String>,
+    /// The due keys with [`Priority::Last`].
+    last: VecDeque<String>,
+    /// The keys that have been popped, but not yet released.
+    taken: BTreeMap<String, DeferredChanges>,
     /// Each timer yields its key when the key is due. Unlike deadlines, timers do not depend on the
     /// time of day.
     timers: FuturesUnordered<Abortable<BoxFuture<'static, String>>>,
@@ -58,6 +80,8 @@ impl<C: Clock> RetryQueue<C> {
             clock,
             order: VecDeque::new(),
             queued: BTreeSet::new(),
+            last: VecDeque::new(),
+            taken: BTreeMap::new(),
             timers: FuturesUnordered::new(),
             timer_of: BTreeMap::new(),
             failures: BTreeMap::new(),
@@ -70,6 +94,7 @@ impl<C: Clock> RetryQueue<C> {
     pub fn extend(&mut self, keys: impl IntoIterator<Item = String>) {
         for key in keys {
             self.collecting.remove(&key);
+            self.last.retain(|other| *other != key);
             if let Some(timer) = self.timer_of.remove(&key) {
                 timer.abort();
             }
@@ -81,8 +106,10 @@ impl<C: Clock> RetryQueue<C> {
 
     /// Makes a changed key due. A failing key may have caused the change itself, so only a new
     /// `version` ends its pause.
-    pub fn changed(&mut self, key: String, version: impl FnOnce(&str) -> Option<Revision>) {
-        if self.failures.get(&key).is_none_or(|failing| failing.version != version(&key)) {
+    pub fn changed(&mut self, key: String, version: Option<Revision>) {
+        if let Some(deferred) = self.taken.get_mut(&key) {
+            deferred.others = true;
+        } else if self.failures.get(&key).is_none_or(|failing| failing.version != version) {
             self.extend([key]);
         }
     }
@@ -90,6 +117,10 @@ impl<C: Clock> RetryQueue<C> {
     /// Makes a key due because its tasks have changed. The more such keys there are, the longer
     /// each waits to collect further changes.
     pub fn tasks_changed(&mut self, key: String) {
+        if let Some(deferred) = self.taken.get_mut(&key) {
+            deferred.tasks = true;
+            return;
+        }
         if self.queued.contains(&key)
             || self.collecting.contains(&key)
             || self.failures.contains_key(&key)
@@ -108,35 +139,57 @@ impl<C: Clock> RetryQueue<C> {
     }
 
     pub fn depth(&self) -> usize {
-        self.order.len()
+        self.order.len() + self.last.len()
     }
 
-    /// Takes the next key that is due.
+    /// Takes the next key that is due. It does not become due again until it is
+    /// [released](Self::release).
     pub fn pop(&mut self) -> Option<String> {
         while let Some(Some(timer)) = self.timers.next().now_or_never() {
-            self.extend(timer.ok());
+            self.end_pause(timer);
         }
 
-        let key = self.order.pop_front()?;
+        let key = self.order.pop_front().or_else(|| self.last.pop_front())?;
         self.queued.remove(&key);
         self.settled.remove(&key);
+        self.taken.insert(key.clone(), DeferredChanges::default());
         Some(key)
+    }
+
+    /// Applies the changes that have arrived since `key` was taken. Its object now has `version`.
+    pub fn release(&mut self, key: String, version: Option<Revision>) {
+        let deferred = self.taken.remove(&key).unwrap_or_default();
+        if deferred.others {
+            self.changed(key, version);
+        } else if deferred.tasks {
+            self.tasks_changed(key);
+        }
     }
 
     /// Waits until a pause has ended. Cancel safe.
     pub async fn wait(&mut self) {
         match self.timers.next().await {
-            Some(timer) => self.extend(timer.ok()),
+            Some(timer) => self.end_pause(timer),
             None => std::future::pending().await,
         }
     }
 
-    pub fn succeeded(&mut self, key: String, next: Next) {
-        self.failures.remove(&key);
+    fn end_pause(&mut self, timer: Result<String, Aborted>) {
+        let Ok(key) = timer else { return };
+        if self.failures.get(&key).is_some_and(|failing| failing.priority == Priority::Last) {
+            self.timer_of.remove(&key);
+            self.last.push_back(key);
+        } else {
+            self.extend([key]);
+        }
+    }
+
+    pub fn succeeded(&mut self, key: &str, next: Next) {
+        self.failures.remove(key);
         match next {
             Next::Idle => {}
-            Next::Settled => self.settled.extend([key]),
-            Next::After(pause) => self.start_timer(key, pause),
+            Next::Settled => self.settled.extend([key.to_owned()]),
+            Next::After(pause) => self.start_timer(key.to_owned(), pause),
         }
     }
 
@@ -145,10 +198,11 @@ impl<C: Clock> RetryQueue<C> {
     }
 
     /// Returns how often the key has failed in a row.
-    pub fn failed(&mut self, key: String, version: Option<Revision>) -> u32 {
-        let failing = self.failures.entry(key.clone()).or_insert_with(|| FailingKey {
+    pub fn failed(&mut self, key: &str, version: Option<Revision>, priority: Priority) -> u32 {
+        let failing = self.failures.entry(key.to_owned()).or_insert_with(|| FailingKey {
             count: 0,
             version,
+            priority,
             backoff: Backoff::with_seed(
                 FIRST_RECONCILE_PAUSE,
                 MAX_RECONCILE_PAUSE,
@@ -157,9 +211,10 @@ impl<C: Clock> RetryQueue<C> {
         });
         failing.count += 1;
         failing.version = version;
+        failing.priority = priority;
 
         let (count, pause) = (failing.count, failing.backoff.next_pause());
-        self.start_timer(key, pause);
+        self.start_timer(key.to_owned(), pause);
         count
     }
 

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raft_kv_types::histogram::Histogram;
 
-/// A key counts as failing after this many failures in a row, which take 3 seconds.
+use super::calls::Failure;
+
+/// A key counts as failing after this many failures in a row, which take 3 seconds. A call
+/// that stalls is reported at once, because it has already taken much longer.
 const LASTING_FAILURES: u32 = 6;
 
 /// The measurements of a [`Controller`](crate::Controller) on this member.
@@ -32,10 +35,10 @@ pub(super) struct Reporter(pub Arc<Mutex<ControllerStatus>>);
 impl Reporter {
     /// Counts a failure of `key`, which has now failed `times` times in a row. `what` is its
     /// human-readable name.
-    pub fn failed(&self, key: &str, what: &str, error: &str, times: u32) {
+    pub fn failed(&self, key: &str, what: &str, failure: &Failure, times: u32) {
         self.0.lock().errors += 1;
-        if times >= LASTING_FAILURES {
-            self.set_problem(key, Some(format!("for {what}: {error}")));
+        if times >= LASTING_FAILURES || failure.is_stall() {
+            self.set_problem(key, Some(format!("for {what}: {failure}")));
         }
     }
 

@@ -1,5 +1,7 @@
 //! Controllers and their cache, on a store in memory and with simulated time.
 
+use std::collections::BTreeSet;
+
 use raft_kv_types::{NodeId, RaftRole};
 use tokio::time::{Instant, sleep};
 
@@ -7,10 +9,13 @@ use super::*;
 use crate::session::tests::run;
 use crate::test_support::{TestClock, TestStore};
 use crate::tests::Service;
-use crate::{Change, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState};
+use crate::{
+    Change, ChangedItem, Object, ObjectKey, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState,
+};
 
 type TestLeader = Leader<TestStore, TestClock>;
 
+const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
 struct Manager {
@@ -27,19 +32,41 @@ impl Manager {
         Self { orchestrator, leadership: watch::Sender::new(leads), calls: Arc::default() }
     }
 
+    fn controller(&self) -> Controller<TestStore, TestClock> {
+        let controller =
+            Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
+        controller.objects::<Service>().tasks().workers().concurrency(2)
+    }
+
     fn start<Fut>(&self, reconcile: impl Fn(TestLeader, String) -> Fut + Send + Sync + 'static)
     where
         Fut: Future<Output = Result<Next, Error>> + Send + 'static,
     {
+        self.run(self.controller(), reconcile);
+    }
+
+    fn run<Fut>(
+        &self,
+        controller: Controller<TestStore, TestClock>,
+        reconcile: impl Fn(TestLeader, String) -> Fut + Send + Sync + 'static,
+    ) where
+        Fut: Future<Output = Result<Next, Error>> + Send + 'static,
+    {
         let calls = self.calls.clone();
-        let controller =
-            Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
-        tokio::spawn(controller.objects::<Service>().tasks().workers().concurrency(2).run(
-            move |leader, key| {
-                calls.lock().push((key.clone(), Instant::now()));
-                reconcile(leader, key)
-            },
-        ));
+        tokio::spawn(controller.run(move |leader, key| {
+            calls.lock().push((key.clone(), Instant::now()));
+            reconcile(leader, key)
+        }));
+    }
+
+    /// Creates a service whose ID is also its name.
+    async fn create(&self, id: &str) {
+        let object = Object::new(ObjectKey::new("service", id), id, "{}");
+        self.orchestrator.create(object).await.unwrap();
+    }
+
+    async fn task_count(&self) -> usize {
+        self.orchestrator.tasks(TaskBy::All, Page::all()).await.unwrap().items.len()
     }
 
     async fn deploy(&self, name: &str) -> String {
@@ -126,7 +153,7 @@ async fn tasks_with_a_slow_watch() -> usize {
         Ok(Next::After(Duration::from_millis(300)))
     });
     sleep(Duration::from_secs(3)).await;
-    manager.orchestrator.tasks(TaskBy::All, Page::all()).await.unwrap().items.len()
+    manager.task_count().await
 }
 
 #[test]
@@ -206,19 +233,96 @@ async fn a_large_batch_is_divided_and_the_loads_follow_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stalled_call_moves_the_leadership() {
+async fn calls_that_hang_are_reported_at_once_and_retried_after_all_others() {
     let manager = Manager::new();
-    manager.deploy("web").await;
-    manager.start(|_, _| std::future::pending());
-    sleep(DEFAULT_STALL_TIMEOUT - Duration::from_secs(1)).await;
-    assert_eq!(manager.orchestrator.store().handovers(), 0);
-    sleep(Duration::from_secs(2)).await;
-    assert_eq!(manager.orchestrator.store().handovers(), 1);
-    // Nobody has taken over, so the key is repeated here.
-    assert_eq!(manager.calls.lock().len(), 2);
-    manager.leadership.send_modify(|now| now.ready = false);
-    sleep(5 * MINUTE).await;
-    assert_eq!(manager.orchestrator.store().handovers(), 1);
+    for id in ["a", "b"] {
+        manager.create(id).await;
+    }
+    let controller = manager.controller().concurrency(1);
+    let status = controller.observer();
+    manager.run(controller, async |_, id| match id.as_str() {
+        "a" | "b" => std::future::pending().await,
+        _ => Ok(Next::Idle),
+    });
+
+    sleep(DEFAULT_STALL_TIMEOUT + SECOND).await;
+    let failing = status().unwrap().failing;
+    assert_eq!(Vec::from_iter(failing.keys()), ["a"]);
+    assert!(failing["a"].contains("has not returned within 30s"), "{failing:?}");
+
+    // The retry of `a` is already due, and is overtaken.
+    manager.create("c").await;
+    assert_eq!(manager.keys().await, ["a", "b", "c", "a", "b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_free_place_is_refilled_while_another_call_runs() {
+    let manager = Manager::new();
+    manager.create("a").await;
+    manager.start(async |leader, id| {
+        if id == "a" {
+            sleep(20 * SECOND).await;
+        } else if leader.state().tasks_of(&id).is_empty() {
+            leader.create_task(Task::new(id, 1, "")).await?;
+        }
+        Ok(Next::Idle)
+    });
+    sleep(SECOND).await;
+
+    for id in ["b", "c", "d"] {
+        manager.create(id).await;
+    }
+    manager.orchestrator.set_status(&ObjectKey::new("service", "a"), "new".into()).await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(manager.task_count().await, 3);
+
+    // The change to `a` has waited for the end of its call.
+    let calls_for_a = || manager.calls.lock().iter().filter(|(key, _)| key == "a").count();
+    assert_eq!(calls_for_a(), 1);
+    sleep(MINUTE).await;
+    assert_eq!(calls_for_a(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_write_of_a_dropped_call_is_not_made_twice() {
+    let manager = Manager::new();
+    manager.orchestrator.store().delay_watches(10 * SECOND);
+    manager.create("web").await;
+
+    let controller = manager.controller().stalled_after(SECOND / 2);
+    manager.run(controller, async |leader, id| {
+        if leader.state().tasks_of(&id).is_empty() {
+            // The call is dropped while it is waiting to ask for the outcome again.
+            leader.store().lose_responses(2);
+            leader.create_task(Task::new(id, 1, "")).await?;
+        }
+        Ok(Next::Idle)
+    });
+
+    assert!(manager.keys().await.len() > 1);
+    assert_eq!(manager.task_count().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_status_writes_of_others_trigger_a_call() {
+    let manager = Manager::new();
+    let key = ObjectKey::new("service", "web");
+    manager.create("web").await;
+    // The controller's writes then arrive together with the other writer's.
+    manager.orchestrator.store().delay_watches(SECOND);
+    manager.start(async |leader, id| {
+        for step in ["began", "ended"] {
+            let status = format!("{step} at {:?}", Instant::now());
+            leader.set_status(&ObjectKey::new("service", &id), status.into()).await?;
+        }
+        Ok(Next::Idle)
+    });
+    while manager.calls.lock().is_empty() {
+        sleep(SECOND / 10).await;
+    }
+
+    manager.orchestrator.set_status(&key, "from an operator".into()).await.unwrap();
+    assert_eq!(manager.keys().await, ["web", "web"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,4 +357,37 @@ async fn a_cache_shows_no_part_of_a_revision() {
     let id = deploy.await.unwrap();
     assert_eq!(cache.changed().await.unwrap().len(), 2);
     assert_eq!(cache.state().task(&id), orchestrator.task(&id).await.unwrap().as_ref());
+}
+
+#[tokio::test]
+async fn a_call_that_blocks_its_thread_holds_up_no_other_key() {
+    let manager = Manager::new();
+    for id in ["a", "b"] {
+        manager.create(id).await;
+    }
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    let blocked = Mutex::new(blocked);
+    let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
+
+    let controller = manager.controller().concurrency(1).stalled_after(SECOND / 2);
+    let status = controller.observer();
+    controller.spawn(move |_, id| {
+        called.send(id.clone()).unwrap();
+        if id == "a" {
+            let _ = blocked.lock().recv();
+        }
+        async { Ok::<_, Error>(Next::Idle) }
+    });
+    assert_eq!([calls.recv().await.unwrap(), calls.recv().await.unwrap()], ["a", "b"]);
+
+    let is_reported = |text: &String| text.contains("is blocking its thread");
+    while !status().unwrap().failing.get("a").is_some_and(is_reported) {
+        sleep(SECOND / 100).await;
+    }
+    assert!(calls.is_empty(), "a key has two calls at once");
+
+    drop(release);
+    while !status().unwrap().failing.is_empty() {
+        sleep(SECOND / 100).await;
+    }
 }

@@ -53,7 +53,6 @@ struct State {
     reads: usize,
     writes: usize,
     keys_read: usize,
-    handovers: usize,
 }
 
 impl TestStore {
@@ -138,11 +137,6 @@ impl TestStore {
     /// Returns the number of keys that were read, and resets the counter.
     pub fn take_keys_read(&self) -> usize {
         std::mem::take(&mut self.state.lock().keys_read)
-    }
-
-    /// Returns how often a handover of the leadership was requested.
-    pub fn handovers(&self) -> usize {
-        self.state.lock().handovers
     }
 
     fn execute(&self, command: Command) -> Result<CommandResponse, Rejection> {
@@ -270,11 +264,6 @@ impl KeyValueStore for TestStore {
             return Err(Error::Unknown(Unknown::LeaderChanged));
         }
         Ok(response)
-    }
-
-    async fn hand_over(&self) -> Result<(), Error> {
-        self.state.lock().handovers += 1;
-        Ok(())
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<TestWatch, Error> {

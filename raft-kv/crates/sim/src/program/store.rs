@@ -104,10 +104,6 @@ impl KeyValueStore for MemberStore {
         self.commit(request, Origin { idempotency_key: Some(key), ..Origin::default() }).await
     }
 
-    async fn hand_over(&self) -> Result<(), Error> {
-        self.ask(NodeRequest::Transfer { to: None }).await.map(drop)
-    }
-
     async fn watch(&self, request: WatchRequest) -> Result<MemberEvents, Error> {
         let (sender, batches) = mpsc::unbounded_channel();
         let key =

@@ -1,0 +1,83 @@
+//! Gives each call of a controller a thread, so that a call that blocks holds up neither the
+//! controller nor the manager's other tasks.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::calls::Call;
+use super::{Controller, Leader, Next};
+use crate::store::{Clock, KeyValueStore};
+
+impl<S: KeyValueStore, C: Clock> Controller<S, C> {
+    /// Runs the controller until the member stops, or the returned task is aborted.
+    ///
+    /// Each call runs on a separate thread of a Tokio runtime that belongs to the controller, so a
+    /// call may block. However, a call can only be cancelled at an `await`. As long as it blocks
+    /// beyond its [time](Self::stalled_after), its key counts as failing and the other keys go on.
+    ///
+    /// # Panics
+    /// If it is called outside a Tokio runtime, or if no thread can be started.
+    pub fn spawn<F, Fut, E>(self, reconcile: F) -> JoinHandle<()>
+    where
+        F: Fn(Leader<S, C>, String) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Next, E>>,
+        E: Display,
+    {
+        // The task and the thread each end when the other has dropped its half.
+        let (mut running, ended) = oneshot::channel::<Infallible>();
+        let task = tokio::spawn(async move { drop(ended.await) });
+
+        // The caller's runtime can't be used, because it may shut down at any time, and its timers
+        // then panic in all threads that it does not own.
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("controller")
+            .enable_all()
+            .build()
+            .expect("a controller needs threads of its own");
+
+        let reconcile = Arc::new(reconcile);
+        let in_use = self.keys_in_use.clone();
+        let mut control = async move || {
+            tokio::select! {
+                biased;
+                () = running.closed() => {}
+                () = self.work(|call| on_own_thread(call, reconcile.clone())) => {}
+            }
+        };
+        std::thread::spawn(move || {
+            runtime.block_on(control());
+            runtime.block_on(in_use.wait_until_empty());
+        });
+        task
+    }
+}
+
+/// Runs a call on a thread of the current runtime's pool. If the returned future is dropped, the call
+/// is dropped too, as soon as it stops blocking.
+async fn on_own_thread<S, C, F, Fut, E>(call: Call<S, C>, reconcile: Arc<F>) -> Result<Next, String>
+where
+    S: KeyValueStore,
+    C: Clock,
+    F: Fn(Leader<S, C>, String) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<Next, E>>,
+    E: Display,
+{
+    let (mut sender, result) = oneshot::channel();
+    let run = async move || {
+        let result = tokio::select! {
+            biased;
+            () = sender.closed() => return,
+            result = call.run(&*reconcile) => result,
+        };
+        let _ = sender.send(result);
+    };
+
+    tokio::task::spawn_blocking(|| Handle::current().block_on(run()));
+    result.await.unwrap_or_else(|_| Err("the call's thread has panicked".into()))
+}

@@ -1,0 +1,120 @@
+//! What a controller must remember about its own writes: which object statuses it has written, and
+//! which writes may still commit although nobody is waiting for them any more.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_types::error::Error;
+use raft_kv_types::{Compare, IdempotencyKey, Revision, Txn, TxnOp};
+
+use crate::store::{Clock, KeyValueStore};
+use crate::txn_builder::TxnBuilder;
+use crate::{Orchestrator, layout};
+
+/// The writes of one controller on one member. They outlast a term, as the cache does.
+#[derive(Debug, Default)]
+pub struct ControllerWrites {
+    /// The keys and values of the statuses that the cache has not received yet. They are recorded
+    /// before they are sent, because the watch can be faster than the response.
+    statuses: Mutex<Vec<(Bytes, Bytes)>>,
+    /// The writes whose outcome was unknown when their call ended or was dropped.
+    unsettled: Mutex<Vec<(IdempotencyKey, Effects)>>,
+}
+
+/// The effects of a transaction that concern the controller.
+#[derive(Clone, Debug)]
+pub struct Effects {
+    pub changes_reserved_keys: bool,
+    statuses: Vec<(Bytes, Bytes)>,
+}
+
+/// A write in progress. If it is dropped before it is finished, it counts as unsettled.
+pub struct PendingWrite<'a> {
+    writes: &'a ControllerWrites,
+    key: IdempotencyKey,
+    effects: Option<Effects>,
+}
+
+impl Effects {
+    pub fn of<S: KeyValueStore>(txn: &TxnBuilder<'_, S>) -> Self {
+        Self { changes_reserved_keys: txn.changes_reserved_keys(), statuses: txn.object_statuses() }
+    }
+}
+
+impl ControllerWrites {
+    /// Records a write that is about to be sent.
+    pub fn begin(&self, key: IdempotencyKey, effects: Effects) -> PendingWrite<'_> {
+        self.statuses.lock().extend(effects.statuses.iter().cloned());
+        PendingWrite { writes: self, key, effects: Some(effects) }
+    }
+
+    /// Returns whether the controller itself has written this status, and forgets that write.
+    pub fn take_status(&self, key: &Bytes, value: &Bytes) -> bool {
+        let mut statuses = self.statuses.lock();
+        let found = statuses.iter().position(|written| (&written.0, &written.1) == (key, value));
+        found.map(|position| statuses.remove(position)).is_some()
+    }
+
+    /// Forgets all statuses, because the cache has skipped the revisions that contain them.
+    pub fn clear_statuses(&self) {
+        self.statuses.lock().clear();
+    }
+
+    fn forget(&self, uncommitted: &Effects) {
+        for (key, value) in &uncommitted.statuses {
+            self.take_status(key, value);
+        }
+    }
+}
+
+impl PendingWrite<'_> {
+    /// Records the known outcome of the write.
+    pub fn finish(mut self, is_committed: bool) {
+        if let Some(effects) = self.effects.take()
+            && !is_committed
+        {
+            self.writes.forget(&effects);
+        }
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        let unfinished = self.effects.take().map(|effects| (self.key, effects));
+        self.writes.unsettled.lock().extend(unfinished);
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Makes sure that each unsettled write has either committed or never will, so that
+    /// [`Cache::catch_up`](crate::Cache::catch_up) can wait for it. Cancel safe.
+    pub(crate) async fn settle_writes(&self) -> Result<(), Error> {
+        let Some(writes) = &self.controller_writes else { return Ok(()) };
+
+        loop {
+            let Some((key, effects)) = writes.unsettled.lock().first().cloned() else {
+                return Ok(());
+            };
+
+            // If the write has been executed, the store repeats its response. Otherwise, this
+            // request uses up the key, and the write will be ignored if it still arrives.
+            match self.store.txn_once(key, failing_write()).await {
+                Ok((header, response)) if response.succeeded => {
+                    if effects.changes_reserved_keys {
+                        self.commits.changed_reserved_keys(header.revision);
+                    }
+                }
+                Ok(_) | Err(Error::Rejected(_)) => writes.forget(&effects),
+                Err(error) => return Err(error),
+            }
+            writes.unsettled.lock().remove(0);
+        }
+    }
+}
+
+/// Returns a transaction whose condition never holds. It contains a write, because the store ignores
+/// the idempotency key of a read.
+fn failing_write() -> Txn {
+    let no_task = layout::task("");
+    let never = Compare::mod_revision(no_task.clone()).equals(Revision::MAX);
+    Txn::new().when([never]).then([TxnOp::delete(no_task)])
+}

@@ -40,7 +40,7 @@ type Changes struct {
 	// Inherited has the IDs of the tasks that an earlier process has started, and whose end the
 	// managers don't know. Report what has become of each: Failed, if it has ended with that process.
 	Inherited []string
-	// Removed has the IDs of started tasks that no longer belong to this worker. Their logs can be
+	// Removed has the IDs of tasks that no longer belong to this worker. Their logs can be
 	// deleted. If a manager uses an ID again, the new task is started by later changes, once you have
 	// reported the end of the removed task.
 	Removed []string

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"time"
@@ -14,13 +13,9 @@ import (
 	pb "raft-kv.example/raftkv/raftkvpb"
 )
 
-const (
-	// leaseSeconds is how long a leader that has died holds the election. It outlasts the move from
-	// a member that hangs.
-	leaseSeconds = 10
-	// reconcileTimeout is the time limit of one call of Reconcile.
-	reconcileTimeout = time.Minute
-)
+// leaseSeconds is how long a leader that has died holds the election. It outlasts the move from a
+// member that hangs.
+const leaseSeconds = 10
 
 // AnyKind is a [Kind] with any type of spec.
 type AnyKind interface {
@@ -50,9 +45,13 @@ type Controller struct {
 	// Concurrency is the number of IDs that are reconciled at the same time; 0 means 1. The same ID
 	// never is.
 	Concurrency int
+	// Timeout is the time limit of one call of Reconcile; 0 means 30 seconds. A call that exceeds it
+	// counts as an error and raises an alert at once. Its ID is retried only when no other ID is due,
+	// and not before the call has returned.
+	Timeout time.Duration
 
 	// Reconcile is called for all IDs when a term begins, and then for those that have changed, also
-	// for deleted ones. Its context ends with the term, or after a minute.
+	// for deleted ones. Its context ends with the term, or after the Timeout.
 	//
 	// After an error or a panic, the call is repeated after 100 ms. The pause doubles up to 30 s, and
 	// only a new version of the object ends it early. Other IDs go on. After six failures, there is an
@@ -67,9 +66,9 @@ func (c Controller) Run(ctx context.Context, client *Client) error {
 		return rejected("a controller needs a Name without a slash, For and Reconcile")
 	}
 
-	pauses := newPauses(5 * time.Second)
+	calls, pauses := &caller{controller: c}, newPauses(5*time.Second)
 	for {
-		err := c.campaign(ctx, client, pauses.Reset)
+		err := c.campaign(ctx, client, calls, pauses.Reset)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -87,7 +86,7 @@ func (c Controller) Run(ctx context.Context, client *Client) error {
 }
 
 // campaign waits for the election and leads. It returns why that has ended.
-func (c Controller) campaign(ctx context.Context, client *Client, onLead func()) error {
+func (c Controller) campaign(ctx context.Context, client *Client, calls *caller, onLead func()) error {
 	for _, kind := range c.kinds() {
 		if err := kind.AddIndexes(ctx, client); err != nil {
 			return err
@@ -103,7 +102,7 @@ func (c Controller) campaign(ctx context.Context, client *Client, onLead func())
 	defer resign(nil)
 	stop := context.AfterFunc(session.Ctx(), func() { resign(errors.New("the lease has ended")) })
 	defer stop()
-	// The lease must also end if a call of Reconcile never returns.
+	// The lease must not wait for the calls of Reconcile to return.
 	context.AfterFunc(ctx, session.Orphan)
 
 	// `raft-kv status -v` shows the value as the place where the controller runs.
@@ -121,11 +120,11 @@ func (c Controller) campaign(ctx context.Context, client *Client, onLead func())
 	}
 
 	// The revision of the winner's key grows with each leader, also after a restore.
-	leader := &Leader{conn: client, name: c.Name, term: uint64(election.Rev()), resign: resign}
+	leader := &Leader{conn: client, name: c.Name, term: uint64(election.Rev()), ctx: ctx, resign: resign}
 	if err := leader.acquireFence(ctx); err != nil {
 		return err
 	}
-	c.lead(ctx, leader, onLead)
+	c.lead(ctx, leader, calls, onLead)
 	return context.Cause(ctx)
 }
 
@@ -157,7 +156,7 @@ func (l *Leader) acquireFence(ctx context.Context) error {
 }
 
 // lead fills the cache, and reconciles until ctx ends.
-func (c Controller) lead(ctx context.Context, leader *Leader, onLead func()) {
+func (c Controller) lead(ctx context.Context, leader *Leader, calls *caller, onLead func()) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 
@@ -189,7 +188,7 @@ func (c Controller) lead(ctx context.Context, leader *Leader, onLead func()) {
 	for range max(c.Concurrency, 1) {
 		tasks.Go(func() {
 			for id, ok := work.next(); ok && ctx.Err() == nil; id, ok = work.next() {
-				result, err := c.reconcile(ctx, leader, id)
+				result, err := calls.call(ctx, leader, id)
 				if times := work.finish(id, result, err); ctx.Err() == nil {
 					failures.note(id, err, times)
 				}
@@ -197,23 +196,4 @@ func (c Controller) lead(ctx context.Context, leader *Leader, onLead func()) {
 		})
 	}
 	<-ctx.Done()
-}
-
-func (c Controller) reconcile(ctx context.Context, leader *Leader, id string) (_ Result, err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			leader.conn.node.log.Error("Reconcile has panicked", "id", id, "stack", string(debug.Stack()))
-			err = fmt.Errorf("panic: %v", value)
-		}
-	}()
-
-	ctx, cancel := context.WithTimeout(ctx, reconcileTimeout)
-	defer cancel()
-	// One that ignores its context must not keep the others from leading.
-	stalled := time.AfterFunc(reconcileTimeout+requestTimeout, func() {
-		leader.resign(fmt.Errorf("Reconcile does not return for %s", id))
-	})
-	defer stalled.Stop()
-
-	return c.Reconcile(ctx, leader, id)
 }

@@ -120,25 +120,26 @@ func TestALargeServiceIsScheduledOnce(t *testing.T) {
 	}
 }
 
+func controllerAlerts(t *testing.T, client *raftkv.Client) []*pb.AlertRecord {
+	all := must(pb.NewAlertServiceClient(client).ListAlerts(within(t), &pb.ListAlertsRequest{}))(t).Alerts
+	isOther := func(alert *pb.AlertRecord) bool { return alert.Cause != pb.AlertCause_ALERT_CAUSE_CONTROLLER_FAILING }
+	return slices.DeleteFunc(all, isOther)
+}
+
 func TestAFailingServiceHasAnAlertAndStopsNoOther(t *testing.T) {
 	c := startCluster(t, 1)
 	client := c.connect("manager")
 	c.startAgent(c.config("worker", "worker"))
 	startScheduler(t, client)
-	activeAlerts := func() []*pb.AlertRecord {
-		all := must(pb.NewAlertServiceClient(client).ListAlerts(within(t), &pb.ListAlertsRequest{}))(t).Alerts
-		isOther := func(alert *pb.AlertRecord) bool { return alert.Cause != pb.AlertCause_ALERT_CAUSE_CONTROLLER_FAILING }
-		return slices.DeleteFunc(all, isOther)
-	}
 
 	bad := createService(t, client, "bad", service{Image: "panic", Replicas: 1})
-	eventually(t, "there is an alert", func() bool { return len(activeAlerts()) == 1 })
+	eventually(t, "there is an alert", func() bool { return len(controllerAlerts(t, client)) == 1 })
 	createService(t, client, "good", service{Replicas: 1})
 	awaitTasks(t, client, "good", 1)
 
 	// The members check their own alerts in the meantime, and must leave this one alone.
 	time.Sleep(6 * time.Second)
-	alerts := activeAlerts()
+	alerts := controllerAlerts(t, client)
 	if len(alerts) != 1 || alerts[0].Text != "the controller scheduler fails for service bad: panic: on request" {
 		t.Fatalf("the alerts are %v", alerts)
 	}
@@ -146,7 +147,44 @@ func TestAFailingServiceHasAnAlertAndStopsNoOther(t *testing.T) {
 	bad.Spec.Image = "mended"
 	check(t, services.Update(within(t), client, bad))
 	awaitTasks(t, client, "bad", 1)
-	eventually(t, "the alert has ended", func() bool { return len(activeAlerts()) == 0 })
+	eventually(t, "the alert has ended", func() bool { return len(controllerAlerts(t, client)) == 0 })
+}
+
+func TestCallsThatNeverEndHaveAlertsAndStopNoOtherService(t *testing.T) {
+	c := startCluster(t, 1)
+	client := c.connect("manager")
+	for _, name := range []string{"blocks", "writes"} {
+		createService(t, client, name, service{})
+	}
+
+	var leaders, called sync.Map
+	reconcile := func(ctx context.Context, leader *raftkv.Leader, id string) (_ raftkv.Result, err error) {
+		leaders.Store(leader, true)
+		called.Store(id, true)
+		if id == "blocks" {
+			<-t.Context().Done()
+		}
+		for id == "writes" && err == nil {
+			err = services.SetStatus(ctx, leader, id, []byte(time.Now().String()))
+		}
+		return raftkv.Result{}, err
+	}
+	controller := raftkv.Controller{Name: "scheduler", For: services, Timeout: 200 * time.Millisecond, Reconcile: reconcile}
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	running.Go(func() { _ = controller.Run(t.Context(), client) })
+
+	eventually(t, "there are two alerts", func() bool { return len(controllerAlerts(t, client)) == 2 })
+	createService(t, client, "good", service{})
+	eventually(t, "the good service is reconciled", func() bool { _, found := called.Load("good"); return found })
+
+	terms := 0
+	for range leaders.Range {
+		terms++
+	}
+	if terms != 1 {
+		t.Errorf("there were %d terms", terms)
+	}
 }
 
 func TestAHungFollowerDoesNotEvenEndTheTerm(t *testing.T) {

@@ -55,7 +55,7 @@ func (f *failures) note(id string, err error, times int) {
 	if _, isKnown := f.texts[id]; isKnown && err == nil {
 		delete(f.texts, id)
 		f.changed.send()
-	} else if times >= lastingFailures {
+	} else if times >= lastingFailures || isStall(err) {
 		f.texts[id] = truncate(text, maxAlertTextBytes)
 		f.changed.send()
 	}

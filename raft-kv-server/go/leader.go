@@ -26,12 +26,14 @@ const (
 // The cache shows each write through the Leader as soon as that has returned, so no decision is made
 // twice. The changes of others arrive a moment later, and objects, tasks and workers each on their
 // own. If the outcome of a write is unknown, the term ends, and the next one reads everything again.
+// To make that rare, a write that has been sent waits for its outcome even if its context ends.
 type Leader struct {
 	conn  *Client
 	name  string
 	term  uint64
 	cache *cache
-	// resign ends the term.
+	// ctx ends with the term, and resign ends the term.
+	ctx    context.Context
 	resign context.CancelCauseFunc
 }
 
@@ -195,9 +197,13 @@ func (l *Leader) client() *Client { return l.conn }
 
 func (l *Leader) batch(ctx context.Context, changes ...*Change) (*pb.ApplyResponse, error) {
 	request := &pb.ApplyRequest{Changes: changes, FenceName: l.name, Fence: l.term}
-	response, err := pb.NewStateServiceClient(l.conn).Apply(ctx, request)
+	var response *pb.ApplyResponse
+	err := l.write(ctx, func(ctx context.Context) (err error) {
+		response, err = pb.NewStateServiceClient(l.conn).Apply(ctx, request)
+		return err
+	})
 	if err != nil {
-		return nil, l.check(err)
+		return nil, err
 	}
 	l.cache.wrote(changes, response)
 	return response, nil
@@ -205,15 +211,27 @@ func (l *Leader) batch(ctx context.Context, changes ...*Change) (*pb.ApplyRespon
 
 func (l *Leader) setStatus(ctx context.Context, request *pb.SetObjectStatusRequest) error {
 	request.FenceName, request.Fence = l.Fence()
-	if err := l.conn.setStatus(ctx, request); err != nil {
-		return l.check(err)
+	send := func(ctx context.Context) error { return l.conn.setStatus(ctx, request) }
+	if err := l.write(ctx, send); err != nil {
+		return err
 	}
 	l.cache.wroteStatus(request)
 	return nil
 }
 
-// check ends the term if a write may still take effect. Only the next term's fence prevents that.
-func (l *Leader) check(err error) error {
+// write sends a request unless ctx has ended. It ends the term if the write has failed but may still
+// take effect, because only the next term's fence prevents that.
+func (l *Leader) write(ctx context.Context, send func(context.Context) error) error {
+	if err := ctx.Err(); err != nil {
+		return &Error{Outcome: ErrNotDone, cause: err}
+	}
+
+	// Cancelling a write would leave its outcome unknown, so a call that times out would end the term.
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(l.ctx, cancel)()
+
+	err := send(ctx)
 	if errors.Is(err, ErrUnknownOutcome) || errors.Is(err, ErrFenced) {
 		l.resign(fmt.Errorf("a write has failed: %w", err))
 	}

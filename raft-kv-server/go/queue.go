@@ -1,6 +1,7 @@
 package raftkv
 
 import (
+	"slices"
 	"sync"
 	"time"
 
@@ -11,7 +12,8 @@ import (
 // the cache.
 type queue struct {
 	workqueue.TypedRateLimitingInterface[string]
-	kind string
+	kind  string
+	order *dueIDs
 
 	mu sync.Mutex
 	// objects has the IDs of all objects of the kind.
@@ -22,8 +24,14 @@ type queue struct {
 
 func newQueue(kind string) *queue {
 	pauses := workqueue.NewTypedItemExponentialFailureRateLimiter[string](100*time.Millisecond, 30*time.Second)
+	order := &dueIDs{}
+	due := workqueue.NewTypedWithConfig(workqueue.TypedQueueConfig[string]{Queue: order})
+	delayed := workqueue.NewTypedDelayingQueueWithConfig(workqueue.TypedDelayingQueueConfig[string]{Queue: due})
+	config := workqueue.TypedRateLimitingQueueConfig[string]{DelayingQueue: delayed}
+
 	return &queue{
-		TypedRateLimitingInterface: workqueue.NewTypedRateLimitingQueue(pauses),
+		TypedRateLimitingInterface: workqueue.NewTypedRateLimitingQueueWithConfig(pauses, config),
+		order:                      order,
 		kind:                       kind,
 		objects:                    map[string]bool{},
 		unsettled:                  map[string]bool{},
@@ -44,6 +52,7 @@ func (q *queue) next() (id string, ok bool) {
 // finish schedules the next call. It returns the number of failures in a row.
 func (q *queue) finish(id string, result Result, err error) int {
 	defer q.Done(id)
+	q.order.setStalled(id, isStall(err))
 	if err != nil {
 		q.AddRateLimited(id)
 		return q.NumRequeues(id)
@@ -89,6 +98,7 @@ func (q *queue) objectChanged(key ObjectKey, exists, isNewVersion bool) {
 		delete(q.objects, key.ID)
 	}
 	if isNewVersion {
+		q.order.setStalled(key.ID, false)
 		q.Add(key.ID)
 	}
 }
@@ -109,4 +119,46 @@ func (q *queue) workerChanged(itsTasks map[string]*Task) {
 	for id := range q.unsettled {
 		q.wake(id)
 	}
+}
+
+// dueIDs is the order of the work queue, which locks it: first in, first out, except that an ID whose
+// last call has stalled comes after all others.
+type dueIDs struct {
+	normal, last []string
+	stalled      sync.Map
+}
+
+func (d *dueIDs) setStalled(id string, isStalled bool) {
+	if isStalled {
+		d.stalled.Store(id, true)
+	} else {
+		d.stalled.Delete(id)
+	}
+}
+
+func (d *dueIDs) Len() int { return len(d.normal) + len(d.last) }
+
+func (d *dueIDs) Push(id string) {
+	if _, isStalled := d.stalled.Load(id); isStalled {
+		d.last = append(d.last, id)
+	} else {
+		d.normal = append(d.normal, id)
+	}
+}
+
+// Touch is called when an ID is added that is already due. Its object may have a new version.
+func (d *dueIDs) Touch(id string) {
+	if at := slices.Index(d.last, id); at >= 0 {
+		d.last = slices.Delete(d.last, at, at+1)
+		d.Push(id)
+	}
+}
+
+func (d *dueIDs) Pop() (id string) {
+	if len(d.normal) > 0 {
+		id, d.normal = d.normal[0], d.normal[1:]
+	} else {
+		id, d.last = d.last[0], d.last[1:]
+	}
+	return id
 }

@@ -148,7 +148,16 @@ func (s *startedTasks) removeMissing(changes *Changes, tasks map[string]*Assigne
 		}
 		changes.Removed = append(changes.Removed, id)
 		delete(s.byID, id)
+		delete(s.known, id)
 	}
+
+	// The program may have prepared a task that it has never started.
+	for id, created := range s.known {
+		if task := tasks[id]; task == nil || task.Created != created {
+			changes.Removed = append(changes.Removed, id)
+		}
+	}
+	slices.Sort(changes.Removed)
 }
 
 // decide adds to changes what the program must do, now that the worker has these tasks. It returns

@@ -1,76 +1,98 @@
 package raftkv
 
 import (
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
 	"testing"
 
+	"raft-kv.example/raftkv/internal/identity"
 	pb "raft-kv.example/raftkv/raftkvpb"
 )
 
-// after says what a worker does with the task "t" in these states, or without it.
-func after(started *startedTasks, states ...TaskState) (action string) {
+// startedTasksStep is explained in started_tasks.rs, whose test runs the same scenarios.
+type startedTasksStep struct {
+	Task *struct {
+		Desired, Reported, Claim string
+		Created                  uint64
+	}
+	Report   string
+	Restart  bool
+	Journal  *string
+	Expected []string
+}
+
+func readTable(t *testing.T, path string, table any) {
+	content, err := os.ReadFile(path)
+	if err := errors.Join(err, json.Unmarshal(content, table)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func stateNamed(name string) TaskState {
+	return TaskState(pb.TaskState_value["TASK_STATE_"+strings.ToUpper(name)])
+}
+
+// update returns what a worker does after an update that contains the step's task, or no task.
+func (step startedTasksStep) update(started *startedTasks) (actions []string) {
 	tasks := map[string]*AssignedTask{}
-	if len(states) > 0 {
-		tasks["t"] = &AssignedTask{Id: "t", Desired: states[0], Reported: states[1]}
+	if task := step.Task; task != nil {
+		tasks["t"] = &AssignedTask{
+			Id: "t", Service: "web", Slot: 1, Spec: []byte("spec"), Created: max(task.Created, 1),
+			Desired: stateNamed(task.Desired), Reported: stateNamed(task.Reported),
+			Labels: map[string]string{claimLabel: task.Claim},
+		}
 	}
 
 	var changes Changes
 	unwanted := started.decide(&changes, tasks)
-	for name, count := range map[string]int{
-		"start": len(changes.Start), "stop": len(changes.Stop),
-		"inherit": len(changes.Inherited), "end unstarted": len(unwanted),
-	} {
-		if count > 0 {
-			action += name
-		}
+	counts := []int{len(changes.Start), len(changes.Stop), len(changes.Inherited), len(changes.Removed), len(unwanted)}
+	for at, action := range []string{"start", "stop", "inherit", "remove", "end unstarted"} {
+		actions = append(actions, slices.Repeat([]string{action}, counts[at])...)
 	}
-	return action
+	return actions
 }
 
-func TestWhatMayStart(t *testing.T) {
-	one := newStartedTasks()
-	restarted := func() *startedTasks { return newStartedTasks(&pb.WorkerClaim{Id: "t", State: Assigned}) }
-
-	for number, step := range []struct{ did, expected string }{
-		// A task is started once, and stopped once.
-		{after(one, Ready, Assigned), ""},
-		{after(one, Running, Ready), "start"},
-		{after(one, Running, Ready), ""},
-		{after(one, Shutdown, Orphaned), "stop"},
-		{after(one), ""},
-		// A restarted worker starts nothing again.
-		{after(restarted(), Running, Assigned), "inherit"},
-		{after(restarted(), Running, Complete), ""},
-		{after(restarted(), Shutdown, Running), "stop"},
-		{after(restarted()), "stop"},
-		// One without its records follows the reported state.
-		{after(newStartedTasks(), Running, Running), "inherit"},
-		{after(newStartedTasks(), Running, Complete), ""},
-		{after(newStartedTasks(), Running, Orphaned), ""},
-		{after(newStartedTasks(), Shutdown, Assigned), "end unstarted"},
-	} {
-		if step.did != step.expected {
-			t.Errorf("step %d: %q, not %q", number, step.did, step.expected)
-		}
+func (step startedTasksStep) report(started *startedTasks) (actions []string) {
+	status := &pb.WorkerTaskStatus{Id: "t", State: stateNamed(step.Report)}
+	if started.report(status) {
+		actions = append(actions, fmt.Sprint("send for ", status.Created))
 	}
+	if started.hasReleased() {
+		actions = append(actions, "release")
+	}
+	return actions
 }
 
-func TestAReusedIDStartsANewTaskOnceThePreviousOneHasEnded(t *testing.T) {
-	started := newStartedTasks()
-	after(started, Running, Assigned)
+func TestTheScenariosForStartedTasks(t *testing.T) {
+	var scenarios map[string][]startedTasksStep
+	readTable(t, "../crates/grpc/testdata/started_tasks.json", &scenarios)
 
-	tasks := map[string]*AssignedTask{"t": {Id: "t", Created: 1, Desired: Running, Reported: Assigned}}
-	var first, second Changes
-	started.decide(&first, tasks)
-	if len(first.Stop) != 1 || len(first.Start) != 0 || started.hasReleased() {
-		t.Fatalf("while the previous task runs: %+v", first)
-	}
+	for name, steps := range scenarios {
+		dir, started := identity.Dir(t.TempDir()), newStartedTasks()
+		for number, step := range steps {
+			err := writeStartedTasks(dir, started.claims())
 
-	if started.report(&pb.WorkerTaskStatus{Id: "t", State: Shutdown}) || !started.hasReleased() {
-		t.Fatal("the end of the previous task must release the new one, and must not be sent")
-	}
-	started.decide(&second, tasks)
-	running := &pb.WorkerTaskStatus{Id: "t", State: Running}
-	if len(second.Start) != 1 || !started.report(running) || running.Created != 1 {
-		t.Errorf("afterwards: %+v, %v", second, running)
+			var actions []string
+			switch {
+			case step.Restart:
+				started, err = readStartedTasks(dir)
+			case step.Journal != nil:
+				journal, _ := os.ReadFile(dir.Path(startedFile))
+				actions, step.Expected = []string{hex.EncodeToString(journal)}, []string{*step.Journal}
+			case step.Report != "":
+				actions = step.report(started)
+			default:
+				actions = step.update(started)
+			}
+
+			if err != nil || !slices.Equal(actions, step.Expected) {
+				t.Errorf("%s, step %d: %q (%v), not %q", name, number, actions, err, step.Expected)
+			}
+		}
 	}
 }

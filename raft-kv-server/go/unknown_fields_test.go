@@ -2,8 +2,6 @@ package raftkv
 
 import (
 	"encoding/json"
-	"errors"
-	"os"
 	"reflect"
 	"testing"
 )
@@ -33,15 +31,12 @@ func (p *policy) UnmarshalText(text []byte) error {
 }
 
 func TestUnknownFieldsAreKeptOrTheUpdateIsRefused(t *testing.T) {
-	table, err := os.ReadFile("../../raft-kv/crates/orchestration/testdata/unknown_fields.json")
 	var cases []struct {
 		Case             string
 		Stored, Expected json.RawMessage
 		New              serviceSpec
 	}
-	if err := errors.Join(err, json.Unmarshal(table, &cases)); err != nil {
-		t.Fatal(err)
-	}
+	readTable(t, "../../raft-kv/crates/orchestration/testdata/unknown_fields.json", &cases)
 
 	for _, test := range cases {
 		encoded, err := encodeSpec(test.New, test.Stored)

@@ -238,88 +238,99 @@ fn has_begun(task: &AssignedTask) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
     use raft_kv_orchestration::Task;
-    use raft_kv_orchestration::TaskState::{
-        Assigned, Complete, Orphaned, Ready, Running, Shutdown,
-    };
+    use raft_kv_types::time::{from_millis, to_millis};
 
     use super::*;
+    use crate::raftkv::WorkerClaims;
+    use crate::worker_messages::{claims, to_claims};
 
-    /// Returns a worker's actions after a complete update that either contains the task `t`, with
-    /// its desired and reported state, or omits it.
-    fn after(started: &mut StartedTasks, states: Option<(TaskState, TaskState)>) -> &'static str {
-        let task = |(desired, reported)| AssignedTask {
-            desired,
-            reported,
+    /// One step of a scenario for the task `t`. The Go module is tested with the same scenarios.
+    #[derive(serde::Deserialize)]
+    #[serde(untagged)]
+    enum Step {
+        /// The worker restarts, and reads its journal.
+        Restart { restart: bool },
+        /// The journal contains exactly these bytes, in hexadecimal.
+        Journal { journal: String },
+        /// The program reports this state.
+        Report { report: String, expected: Vec<String> },
+        /// The worker receives an update that contains the task, or no task.
+        Update { task: Option<SentTask>, expected: Vec<String> },
+    }
+
+    #[derive(serde::Deserialize)]
+    struct SentTask {
+        desired: String,
+        reported: String,
+        /// In milliseconds since 1970. The default is 1.
+        created: Option<i64>,
+        /// The value of the label [`CLAIM_LABEL`].
+        claim: Option<String>,
+    }
+
+    fn state_named(name: &str) -> TaskState {
+        TaskState::ALL.into_iter().find(|state| state.as_str() == name).unwrap()
+    }
+
+    fn update(started: &mut StartedTasks, task: Option<SentTask>) -> Vec<&'static str> {
+        let assigned = |SentTask { desired, reported, created, claim }| AssignedTask {
+            desired: state_named(&desired),
+            reported: state_named(&reported),
+            created: from_millis(created.unwrap_or(1)),
+            labels: Vec::from_iter(claim.map(|digest| (CLAIM_LABEL.to_owned(), digest))),
             ..Task::new("web", 1, "spec").id("t").into()
         };
-        let tasks = BTreeMap::from_iter(states.map(|states| ("t".to_owned(), task(states))));
-        let ids = tasks.keys().cloned().collect();
-        let mut changes = Changes { complete: true, tasks: ids, ..Changes::default() };
+        let tasks = BTreeMap::from_iter(task.map(|task| ("t".to_owned(), assigned(task))));
+        let mut changes = Changes { tasks: tasks.keys().cloned().collect(), ..Changes::default() };
 
         let unwanted = started.decide(&mut changes, &tasks);
-        match [changes.start, changes.stop, changes.inherited, unwanted].map(|ids| ids.len()) {
-            [0, 0, 0, 0] => "nothing",
-            [1, 0, 0, 0] => "start",
-            [0, 1, 0, 0] => "stop",
-            [0, 0, 1, 0] => "inherit",
-            [0, 0, 0, 1] => "end unstarted",
-            other => panic!("{other:?}"),
+        let actions = [
+            ("start", changes.start),
+            ("stop", changes.stop),
+            ("inherit", changes.inherited),
+            ("remove", changes.removed),
+            ("end unstarted", unwanted),
+        ];
+        actions.into_iter().flat_map(|(action, ids)| vec![action; ids.len()]).collect()
+    }
+
+    fn report_state(started: &mut StartedTasks, state: &str) -> Vec<String> {
+        let sent = started.report("t".into(), state_named(state).into());
+        let sent = sent.map(|report| format!("send for {}", to_millis(report.created.unwrap())));
+        sent.into_iter().chain(started.has_released().then(|| "release".into())).collect()
+    }
+
+    #[test]
+    fn the_scenarios_have_the_expected_actions_and_journals() {
+        let scenarios = include_str!("../testdata/started_tasks.json");
+        let scenarios: BTreeMap<String, Vec<Step>> = serde_json::from_str(scenarios).unwrap();
+
+        for (name, steps) in scenarios {
+            let mut started = StartedTasks::default();
+            for (number, step) in steps.into_iter().enumerate() {
+                let place = format!("{name}, step {number}");
+                let written = claims(started.claims()).encode_to_vec();
+
+                match step {
+                    Step::Restart { restart } => {
+                        assert!(restart, "{place}");
+                        let read = to_claims(WorkerClaims::decode(&written[..]).unwrap());
+                        started = StartedTasks::inherit(read.unwrap());
+                    }
+                    Step::Journal { journal } => {
+                        let digits = written.iter().map(|byte| format!("{byte:02x}"));
+                        assert_eq!(String::from_iter(digits), journal, "{place}");
+                    }
+                    Step::Report { report, expected } => {
+                        assert_eq!(report_state(&mut started, &report), expected, "{place}");
+                    }
+                    Step::Update { task, expected } => {
+                        assert_eq!(update(&mut started, task), expected, "{place}");
+                    }
+                }
+            }
         }
-    }
-
-    #[test]
-    fn a_task_is_started_once_and_stopped_once() {
-        let started = &mut StartedTasks::default();
-        assert_eq!(after(started, Some((Ready, Assigned))), "nothing");
-        assert_eq!(after(started, Some((Running, Ready))), "start");
-        assert_eq!(after(started, Some((Running, Ready))), "nothing");
-        assert_eq!(after(started, Some((Shutdown, Orphaned))), "stop");
-        assert_eq!(after(started, None), "nothing");
-        assert_eq!(started.claims(), []);
-    }
-
-    #[test]
-    fn a_reused_id_starts_a_new_task_once_the_previous_one_has_ended() {
-        let started = &mut StartedTasks::default();
-        after(started, Some((Running, Assigned)));
-
-        let created = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1);
-        let task = Task::new("web", 1, "another spec").id("t");
-        let task = AssignedTask { created, desired: Running, reported: Assigned, ..task.into() };
-        let tasks = BTreeMap::from([("t".to_owned(), task)]);
-        let mut changes = Changes { tasks: vec!["t".into()], ..Changes::default() };
-        started.decide(&mut changes, &tasks);
-        assert_eq!(changes.stop.len(), 1);
-        assert_eq!(changes.start.len(), 0);
-        assert!(!started.has_released());
-
-        assert_eq!(started.report("t".into(), Shutdown.into()), None, "it is for the old task");
-        assert!(started.has_released());
-        let mut changes = Changes::default();
-        started.decide(&mut changes, &tasks);
-        assert_eq!(changes.start, ["t"]);
-        assert_eq!(started.report("t".into(), Running.into()).unwrap().created, Some(created));
-    }
-
-    #[test]
-    fn a_restarted_worker_starts_nothing_again() {
-        let before = &mut StartedTasks::default();
-        after(before, Some((Running, Assigned)));
-        let restarted = || StartedTasks::inherit(before.claims());
-
-        assert_eq!(after(&mut restarted(), Some((Running, Assigned))), "inherit");
-        assert_eq!(after(&mut restarted(), Some((Running, Complete))), "nothing");
-        assert_eq!(after(&mut restarted(), Some((Shutdown, Running))), "stop");
-        assert_eq!(after(&mut restarted(), None), "stop");
-    }
-
-    #[test]
-    fn a_worker_without_its_records_follows_the_reported_state() {
-        let check = |states| after(&mut StartedTasks::default(), Some(states));
-        assert_eq!(check((Running, Running)), "inherit");
-        assert_eq!(check((Running, Complete)), "nothing");
-        assert_eq!(check((Running, Orphaned)), "nothing");
-        assert_eq!(check((Shutdown, Assigned)), "end unstarted");
     }
 }

@@ -75,22 +75,44 @@ mod tests {
     use super::*;
     use crate::types::{TaskState, TaskStatus};
 
+    /// Each case chooses a worker for slot 1, from the workers 1, 2 and 3 in the order of their load.
+    /// The Go module is tested with the same table.
+    #[derive(serde::Deserialize)]
+    struct Case {
+        case: String,
+        failures: Vec<Failure>,
+        expected: u64,
+    }
+
+    #[derive(serde::Deserialize)]
+    struct Failure {
+        slot: u64,
+        worker: u64,
+        minutes_ago: u64,
+        /// The default is `failed`.
+        state: Option<String>,
+    }
+
     #[test]
-    fn retries_try_every_worker_before_they_return_to_one() {
-        let mut history = FailureHistory::default();
-        let mut now = SystemTime::UNIX_EPOCH;
-        let mut fail_after = |pause| {
-            now += pause;
+    fn a_retry_avoids_the_workers_on_which_its_slot_has_failed() {
+        let cases = include_str!("../testdata/failure_history.json");
+        let now = SystemTime::UNIX_EPOCH + 2 * FAILURE_MEMORY;
+
+        for Case { case, failures, expected } in serde_json::from_str::<Vec<Case>>(cases).unwrap() {
+            let mut history = FailureHistory::default();
+            for Failure { slot, worker, minutes_ago, state } in failures {
+                let name = state.as_deref().unwrap_or("failed");
+                let state = TaskState::ALL.into_iter().find(|state| state.as_str() == name);
+                let at = now - Duration::from_secs(60 * minutes_ago);
+
+                let mut task = Task::new("web", slot, "").node(NodeId(worker));
+                task.status = TaskStatus::new(state.unwrap(), at);
+                history.record(&task);
+            }
+
             let workers = (1..=3).map(NodeId);
-            let worker = history.choose(("web", 1), now, workers.clone(), &mut workers.cycle());
-
-            let mut task = Task::new("web", 1, "").node(worker.unwrap());
-            task.status = TaskStatus::new(TaskState::Rejected, now);
-            history.record(&task);
-            worker.unwrap().0
-        };
-
-        assert_eq!([(); 4].map(|()| fail_after(Duration::from_secs(1))), [1, 2, 3, 1]);
-        assert_eq!(fail_after(FAILURE_MEMORY), 1, "old failures no longer count");
+            let chosen = history.choose(("web", 1), now, workers.clone(), &mut workers.cycle());
+            assert_eq!(chosen, Some(NodeId(expected)), "{case}");
+        }
     }
 }

@@ -210,6 +210,8 @@ pub mod certificates {
         DataKeyId, EarlierCertificate, IssuedFor, KeyDigest, Purge, PurgeReport, Replacement,
         ReportedNode, RootDigest, RotationPhase, Secret, SecretString, TokenRecord,
     };
+    #[doc(no_inline)]
+    pub use rustls;
 }
 
 /// The members of a cluster, and their roles.
@@ -237,11 +239,9 @@ pub mod cluster {
 ///
 /// ```no_run
 /// # fn example() -> Result<(), raft_kv::DataDirError> {
-/// use std::path::Path;
-///
 /// use raft_kv::config::{holds_member, stored_config};
 ///
-/// let data_dir = Path::new("data/manager-1");
+/// let data_dir = "data/manager-1";
 /// if holds_member(data_dir) {
 ///     println!("restarting {}", stored_config(data_dir)?.name);
 /// }
@@ -371,11 +371,9 @@ pub mod quota {
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), raft_kv::DataDirError> {
-/// use std::path::Path;
-///
 /// use raft_kv::repair::{RecoverOptions, check_data_dir, recover_from_quorum_loss};
 ///
-/// let survivor = Path::new("data/manager-1");
+/// let survivor = "data/manager-1";
 /// if !check_data_dir(survivor, None)?.is_damaged() {
 ///     recover_from_quorum_loss(survivor, &RecoverOptions::default()).await?;
 /// }

@@ -37,12 +37,18 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// The members of a [`cluster`], numbered from 0. Dropping this value stops them and deletes their
 /// data.
-#[derive(Debug)]
 pub struct TestCluster {
     /// `None` for a member that has crashed.
     nodes: Vec<Option<Node>>,
     addrs: Vec<SocketAddr>,
+    configure: Box<dyn Fn(usize, Config) -> Config + Send + Sync>,
     dir: TempDir,
+}
+
+impl std::fmt::Debug for TestCluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TestCluster").field("nodes", &self.nodes).finish_non_exhaustive()
+    }
 }
 
 /// Starts a cluster with this number of `members`, and waits until all of them are voters. Each
@@ -51,8 +57,35 @@ pub struct TestCluster {
 /// # Errors
 /// Fails if a member cannot start, or does not become a voter, within a minute.
 pub async fn cluster(members: usize) -> std::io::Result<TestCluster> {
-    let mut cluster =
-        TestCluster { nodes: Vec::new(), addrs: Vec::new(), dir: tempfile::tempdir()? };
+    cluster_with(members, |_, config| config).await
+}
+
+/// Like [`cluster`], but passes each member's number and configuration through `configure` whenever
+/// that member starts. Do not change its name, directory or peer address.
+///
+/// ```
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use raft_kv::{Memory, Tuning, testing};
+///
+/// let tuning = Tuning::default().memory(Memory(256 * 1024 * 1024));
+/// let cluster = testing::cluster_with(1, move |_, config| config.tuning(tuning.clone())).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// The same as for [`cluster`].
+pub async fn cluster_with(
+    members: usize,
+    configure: impl Fn(usize, Config) -> Config + Send + Sync + 'static,
+) -> std::io::Result<TestCluster> {
+    let mut cluster = TestCluster {
+        nodes: Vec::new(),
+        addrs: Vec::new(),
+        configure: Box::new(configure),
+        dir: tempfile::tempdir()?,
+    };
 
     for number in 0..members {
         let deadline = Instant::now() + TIMEOUT;
@@ -145,9 +178,10 @@ impl TestCluster {
 
     fn config(&self, number: usize, addr: SocketAddr) -> Config {
         let name = format!("member-{number}");
-        Config::new(self.dir.path().join(&name), name, addr)
+        let config = Config::new(self.dir.path().join(&name), name, addr)
             .client_addr(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
-            .tuning(Tuning::default().log_segment_bytes(1024 * 1024))
+            .tuning(Tuning::default().log_segment_bytes(1024 * 1024));
+        (self.configure)(number, config)
     }
 
     async fn voters(&self) -> usize {

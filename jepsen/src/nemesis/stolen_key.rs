@@ -108,7 +108,7 @@ fn check_control(context: &FaultContext, index: usize, root: &RootKey) -> Result
 
 /// The subject and the current key of the workload's client.
 fn client(context: &FaultContext) -> Result<(Subject, NodeKey), String> {
-    let credentials = read_credentials_in(&context.state.directory.client_files()).map_err(text)?;
+    let credentials = read_credentials_in(context.state.directory.client_files()).map_err(text)?;
     let identity = credentials.identity().map_err(text)?;
     let subject = Subject {
         cluster: identity.cluster,

@@ -280,7 +280,7 @@ async fn try_fence(
     // Terms are revisions, and the original cluster has no revision this high.
     let term = cluster.report["revision"].as_u64().unwrap_or_default();
     let credentials =
-        read_credentials_in(&directory.client_files()).map_err(|error| error.to_string())?;
+        read_credentials_in(directory.client_files()).map_err(|error| error.to_string())?;
 
     let channel =
         persist!("the certificate of a client", cluster.channel(&credentials).await.ok())?;

@@ -371,6 +371,7 @@ const (
 	AlertCause_ALERT_CAUSE_LEARNER_NOT_PROMOTED    AlertCause = 25
 	AlertCause_ALERT_CAUSE_DATA_REPLACED           AlertCause = 26
 	AlertCause_ALERT_CAUSE_UPGRADE_UNFINISHED      AlertCause = 27
+	AlertCause_ALERT_CAUSE_RUNTIME_BLOCKED         AlertCause = 28
 )
 
 // Enum value maps for AlertCause.
@@ -404,6 +405,7 @@ var (
 		25: "ALERT_CAUSE_LEARNER_NOT_PROMOTED",
 		26: "ALERT_CAUSE_DATA_REPLACED",
 		27: "ALERT_CAUSE_UPGRADE_UNFINISHED",
+		28: "ALERT_CAUSE_RUNTIME_BLOCKED",
 	}
 	AlertCause_value = map[string]int32{
 		"ALERT_CAUSE_UNSPECIFIED":             0,
@@ -434,6 +436,7 @@ var (
 		"ALERT_CAUSE_LEARNER_NOT_PROMOTED":    25,
 		"ALERT_CAUSE_DATA_REPLACED":           26,
 		"ALERT_CAUSE_UPGRADE_UNFINISHED":      27,
+		"ALERT_CAUSE_RUNTIME_BLOCKED":         28,
 	}
 )
 
@@ -5228,7 +5231,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x16JOIN_TOKEN_KIND_WORKER\x10\x01\x12 \n" +
 	"\x1cJOIN_TOKEN_KIND_ORCHESTRATOR\x10\x02\x12\x1a\n" +
 	"\x16JOIN_TOKEN_KIND_CLIENT\x10\x03\x12\x1a\n" +
-	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\xa4\a\n" +
+	"\x16JOIN_TOKEN_KIND_MEMBER\x10\x04*\xc5\a\n" +
 	"\n" +
 	"AlertCause\x12\x1b\n" +
 	"\x17ALERT_CAUSE_UNSPECIFIED\x10\x00\x12\x1b\n" +
@@ -5259,7 +5262,8 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x1eALERT_CAUSE_FREQUENT_ELECTIONS\x10\x18\x12$\n" +
 	" ALERT_CAUSE_LEARNER_NOT_PROMOTED\x10\x19\x12\x1d\n" +
 	"\x19ALERT_CAUSE_DATA_REPLACED\x10\x1a\x12\"\n" +
-	"\x1eALERT_CAUSE_UPGRADE_UNFINISHED\x10\x1b2\xe4\x06\n" +
+	"\x1eALERT_CAUSE_UPGRADE_UNFINISHED\x10\x1b\x12\x1f\n" +
+	"\x1bALERT_CAUSE_RUNTIME_BLOCKED\x10\x1c2\xe4\x06\n" +
 	"\fStateService\x12O\n" +
 	"\fCreateObject\x12\x1e.raftkv.v1.CreateObjectRequest\x1a\x1f.raftkv.v1.CreateObjectResponse\x12O\n" +
 	"\fUpdateObject\x12\x1e.raftkv.v1.UpdateObjectRequest\x1a\x1f.raftkv.v1.UpdateObjectResponse\x12O\n" +

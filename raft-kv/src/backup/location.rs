@@ -21,7 +21,7 @@ const READ_BYTES: usize = 256 * 1024;
 /// order, so a copy of the archive includes all the files that it refers to.
 pub(crate) const ALIVE: &str = "alive.rkb";
 
-/// The name of a backup or an archive. Functions that take one also take a `&Path`.
+/// The name of a backup or an archive. Functions that take one also take a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Location {
@@ -63,6 +63,18 @@ impl Eq for BackupStream {}
 impl<P: AsRef<Path> + ?Sized> From<&P> for Location {
     fn from(path: &P) -> Self {
         Self::Path(path.as_ref().into())
+    }
+}
+
+impl From<PathBuf> for Location {
+    fn from(path: PathBuf) -> Self {
+        Self::Path(path)
+    }
+}
+
+impl From<String> for Location {
+    fn from(path: String) -> Self {
+        Self::Path(path.into())
     }
 }
 

@@ -28,6 +28,7 @@ use super::range_stream::RangeStream;
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
+use crate::member::requests_in_progress::InProgress;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::opaque::Opaque;
 
@@ -155,7 +156,11 @@ impl Client {
     /// # Errors
     /// The same as for [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be
     /// read. Cancel safe.
-    pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
+    pub async fn connect_renewing(
+        endpoints: &[String],
+        dir: impl AsRef<Path>,
+    ) -> Result<Self, Error> {
+        let dir = dir.as_ref();
         let client = Self::connect(endpoints, read_credentials_in(dir)?).await?;
         if let ClientBackend::Remote(remote) = client.backend() {
             renewal::start(remote, dir.to_owned())?;
@@ -222,6 +227,13 @@ impl Client {
     /// The member that requests are sent to.
     pub(crate) fn backend(&self) -> &ClientBackend {
         &self.backend
+    }
+
+    /// Announces that a lock or a session is about to be released in the background. If the member
+    /// is in this process, its shutdown waits until the result is dropped.
+    pub(super) fn begin_release(&self) -> Option<InProgress> {
+        let ClientBackend::Local(here) = self.backend() else { return None };
+        Some(here.service().ok()?.member.releases.begin())
     }
 
     /// The origin of the requests: this process, unless it serves others.

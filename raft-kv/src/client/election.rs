@@ -306,6 +306,7 @@ impl Drop for Candidate {
 
         let election = self.election.clone();
         let delete = self.key.delete();
+        let release = election.client.begin_release();
         #[expect(
             clippy::disallowed_methods,
             reason = "if this fails, the key expires with its lease"
@@ -313,6 +314,7 @@ impl Drop for Candidate {
         tokio::spawn(async move {
             let send = |client: Client, request| async move { client.txn(request).await };
             let _ = election.with_current_auth(delete, send).await;
+            drop(release);
         });
     }
 }

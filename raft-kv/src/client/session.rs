@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::client::Client;
 use super::election::{Candidate, CandidateKey, Election};
+use crate::member::requests_in_progress::InProgress;
 
 /// Pause before a failed request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -56,14 +57,25 @@ pub struct Session(Arc<SessionState>);
 struct SessionState {
     client: Client,
     lease: LeaseId,
-    /// The sender is dropped when the lease has expired. Dropping this receiver revokes the lease.
+    /// The sender is dropped when the lease has expired.
     alive: watch::Receiver<()>,
+    /// Tells the task that renews the lease to revoke it instead.
+    revoke: Option<oneshot::Sender<Option<InProgress>>>,
     turns: Mutex<HashMap<Vec<u8>, Weak<Turn>>>,
     /// For work that begins in `drop`.
     runtime: Handle,
 }
 
-/// A lock, or the leadership in an election. It is released in the background when it is dropped.
+impl Drop for SessionState {
+    fn drop(&mut self) {
+        if let Some(revoke) = self.revoke.take() {
+            let _ = revoke.send(self.client.begin_release());
+        }
+    }
+}
+
+/// A lock, or the leadership in an election. It is released in the background when it is dropped,
+/// and [`Node::shutdown`](crate::Node::shutdown) waits for that.
 #[derive(Debug)]
 #[must_use = "the lock is released when it is dropped"]
 pub struct Lock {
@@ -86,13 +98,14 @@ impl Client {
         let (_, lease, ttl) = self.grant_lease_with(0, ttl).await?;
 
         let (sender, alive) = watch::channel(());
+        let (revoke, dropped) = oneshot::channel();
         let client = self.clone();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         tokio::spawn(log_panic("session", async move {
-            tokio::select! {
-                () = renew(&client, lease, ttl, sent_at) => {}
-                () = sender.closed() => {}
-            }
+            let _release = tokio::select! {
+                () = renew(&client, lease, ttl, sent_at) => None,
+                release = dropped => release.ok(),
+            };
 
             drop(sender);
             // If this fails, the lease expires.
@@ -104,6 +117,7 @@ impl Client {
             client: self.clone(),
             lease,
             alive,
+            revoke: Some(revoke),
             turns: Mutex::default(),
             runtime,
         })))
@@ -294,6 +308,7 @@ impl Drop for Lock {
         let Some(turn) = self.turn.take() else { return };
         let session = self.session.clone();
         let key = self.candidate.key.clone();
+        let release = session.0.client.begin_release();
         #[expect(clippy::disallowed_methods, reason = "`log_panic` reports a panic")]
         self.session.0.runtime.spawn(log_panic("unlock", async move {
             match session.release(&key).await {
@@ -303,7 +318,7 @@ impl Drop for Lock {
                                             its session expires")
                 }
             }
-            drop(turn);
+            drop((turn, release));
         }));
     }
 }

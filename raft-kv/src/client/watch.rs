@@ -169,7 +169,7 @@ impl RemoteWatch {
         let mut begun = self.begin(deadline).await;
         // A failed handshake is retried too, so that an impostor at a member's address cannot end
         // the watch any sooner than an unreachable member would.
-        while begun.as_ref().is_err_and(Error::is_transient)
+        while begun.as_ref().is_err_and(Error::may_succeed_elsewhere)
             && Instant::now() + REOPEN_DELAY < deadline
         {
             tokio::time::sleep(REOPEN_DELAY).await;
@@ -216,7 +216,7 @@ impl RemoteWatch {
                     }
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),
-                Err(error) if error.is_transient() => {
+                Err(error) if error.may_succeed_elsewhere() => {
                     warn_if_lagging(&error, &opened.connection);
                     self.remote.discard(&opened.connection);
                     self.stream = None;

@@ -2,10 +2,11 @@
 //! the member alive. Once it has stopped, its data directory is free, and the remaining clients
 //! receive the reason as an error.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::error::Error;
 use raft_kv_types::{Alert, Leadership};
 use tokio::sync::watch;
 
@@ -45,10 +46,13 @@ impl WeakService {
     /// The member, for the duration of one request.
     ///
     /// # Errors
-    /// The error that the member ended with.
+    /// [`Error::Stopped`], because no later request can succeed either.
     pub(crate) fn service(&self) -> Result<Arc<Service>, Error> {
-        let why = || self.ended.borrow().clone().unwrap_or(Error::NotDone(NotDone::ShuttingDown));
-        self.service.upgrade().ok_or_else(why)
+        let is_present = |service: &Arc<Service>| !service.member.is_gone.load(Ordering::Relaxed);
+        self.service.upgrade().filter(is_present).ok_or_else(|| match &*self.ended.borrow() {
+            Some(failure @ Error::Stopped(_)) => failure.clone(),
+            _ => Error::Stopped("this client's member was shut down or dropped".into()),
+        })
     }
 
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {

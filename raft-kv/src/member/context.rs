@@ -29,6 +29,7 @@ use crate::member::health::background_tasks::TaskRegistry;
 use crate::member::health::freshness::Freshness;
 use crate::member::network::other_members::OtherMembers;
 use crate::member::renewals::Renewals;
+use crate::member::requests_in_progress::RequestsInProgress;
 use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
@@ -79,6 +80,10 @@ pub(crate) struct MemberContext {
     pub(crate) alerts: AlertList,
     /// The controllers of the program that runs this member.
     pub(crate) controllers: Mutex<Vec<ControllerObserver>>,
+    /// The requests that release the locks and sessions which this process has dropped.
+    pub(crate) releases: RequestsInProgress,
+    /// Whether the `Node` has been dropped. Open watches can keep this context alive beyond that.
+    pub(crate) is_gone: AtomicBool,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.

@@ -15,3 +15,4 @@ pub(crate) mod network;
 pub(crate) mod numbering;
 pub(crate) mod read_limiter;
 pub(crate) mod renewals;
+pub(crate) mod requests_in_progress;

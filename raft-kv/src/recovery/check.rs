@@ -92,9 +92,10 @@ impl CheckReport {
 /// [`DataDirError`] if the directory contains no member, is in use or is unreadable. Damage
 /// is not an error; it is listed in the report.
 pub fn check_data_dir(
-    data_dir: &Path,
+    data_dir: impl AsRef<Path>,
     unlock: Option<&UnlockKey>,
 ) -> Result<CheckReport, DataDirError> {
+    let data_dir = data_dir.as_ref();
     let dir = DataDir::inspect(data_dir)?;
     let mut report = CheckReport::default();
     check_names(data_dir, &mut report);

@@ -50,10 +50,10 @@ use crate::member::numbering::{unused_revision, unused_term};
 /// [`DataDirError`] if the directory contains no member, or is in use, locked or damaged. It also
 /// fails if the options are invalid, or lack an external signer that the cluster needs.
 pub fn survey_recovery(
-    data_dir: &Path,
+    data_dir: impl AsRef<Path>,
     options: &RecoverOptions,
 ) -> Result<RecoverStatus, DataDirError> {
-    let dir = DataDir::open(data_dir)?;
+    let dir = DataDir::open(data_dir.as_ref())?;
     reject_damaged_state(&dir)?;
     let summary = checkpoint::inspect(&dir.join("state"), read_summary)?.unwrap_or(Ok(None))?;
     let member = StoppedMember::inspect(&dir, summary, options)?;
@@ -109,10 +109,10 @@ pub fn survey_recovery(
 /// have. After an error or a crash, the directory contains either the unchanged old member or the
 /// complete new member.
 pub async fn recover_from_quorum_loss(
-    data_dir: &Path,
+    data_dir: impl AsRef<Path>,
     options: &RecoverOptions,
 ) -> Result<RecoverStatus, DataDirError> {
-    let dir = DataDir::open(data_dir)?;
+    let dir = DataDir::open(data_dir.as_ref())?;
     reject_damaged_state(&dir)?;
     let path = dir.join("state");
     let state = match path.exists() {

@@ -1,8 +1,10 @@
-//! Lets the Raft thread detect that the threads which serve clients are stuck. Those threads belong
-//! to the embedding program, and they also run the leader's background tasks.
+//! Lets the Raft thread detect that the threads which serve clients are stuck or gone. Those threads
+//! belong to the embedding program, and they also run the leader's background tasks.
 
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
+use raft_kv_types::error::Error;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -25,17 +27,26 @@ impl ClientProbe {
 
     /// Returns whether the threads are stuck, or `None` if that has not changed since the last
     /// call.
+    ///
+    /// # Errors
+    /// The runtime has shut down. The member must then stop, because it could otherwise keep leading
+    /// without its controllers and background tasks.
     #[expect(clippy::disallowed_methods, reason = "the task is empty")]
-    pub(super) fn check(&mut self, now: Instant) -> Option<bool> {
+    pub(super) fn check(&mut self, now: Instant) -> Result<Option<bool>, Error> {
         if now < self.next_check {
-            return None;
+            return Ok(None);
         }
         self.next_check = now + INTERVAL;
 
         let hangs = self.task.as_ref().is_some_and(|task| !task.is_finished());
         if !hangs {
-            self.task = Some(self.runtime.spawn(async {}));
+            let finished = self.task.replace(self.runtime.spawn(async {}));
+            if let Some(Err(_cancelled)) = finished.and_then(FutureExt::now_or_never) {
+                let why = "the Tokio runtime that started this member was dropped; keep it running \
+                           until the member has shut down";
+                return Err(Error::Stopped(why.into()));
+            }
         }
-        (std::mem::replace(&mut self.hangs, hangs) != hangs).then_some(hangs)
+        Ok((std::mem::replace(&mut self.hangs, hangs) != hangs).then_some(hangs))
     }
 }

@@ -529,6 +529,12 @@ impl NodeRuntime {
         self.ask_engine(RaftThreadMessage::CatchUpProblems).await
     }
 
+    /// The members that have recently given up the leadership because their Tokio runtime was
+    /// blocked, and for how long it was blocked. Only the leader knows about the other members.
+    pub async fn blocked_runtimes(&self) -> Result<BTreeMap<NodeId, Duration>, Error> {
+        self.ask_engine(RaftThreadMessage::BlockedRuntimes).await
+    }
+
     /// The leases in the order in which they expire; empty if this member does not lead.
     pub async fn leases_by_expiry(&self) -> Result<Vec<LeaseId>, Error> {
         self.ask_engine(RaftThreadMessage::LeasesByExpiry).await

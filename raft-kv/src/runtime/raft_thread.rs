@@ -132,7 +132,10 @@ impl RaftThread {
             if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
                 return self.end(error).await;
             }
-            inputs.extend(self.client_probe.check(now).map(EngineInput::ClientThreadsHang));
+            match self.client_probe.check(now) {
+                Ok(hang) => inputs.extend(hang.map(EngineInput::ClientThreadsHang)),
+                Err(error) => return self.end(error).await,
+            }
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
 
             // If this thread is still behind, drop the remaining ticks.
@@ -253,6 +256,9 @@ impl RaftThread {
                 }
                 RaftThreadMessage::CatchUpProblems(response) => {
                     drop(response.send(self.engine.catch_up_problems()))
+                }
+                RaftThreadMessage::BlockedRuntimes(response) => {
+                    drop(response.send(self.engine.blocked_runtimes(now - self.clock)))
                 }
                 RaftThreadMessage::DiskOutlook(response) => {
                     let _ = response.send(self.engine.disk_outlook());

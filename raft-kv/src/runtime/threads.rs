@@ -41,6 +41,7 @@ pub(super) enum RaftThreadMessage {
     Input(EngineInput<Durable>),
     RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
     CatchUpProblems(oneshot::Sender<BTreeMap<NodeId, CatchUpProblem>>),
+    BlockedRuntimes(oneshot::Sender<BTreeMap<NodeId, Duration>>),
     LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
     DiskOutlook(oneshot::Sender<DiskOutlook>),
     Failed(Error),

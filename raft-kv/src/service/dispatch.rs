@@ -119,12 +119,13 @@ impl Service {
     ) -> Result<(), Error> {
         self.access.admit(origin, call, timeout).await?;
 
-        if !self.member.accepts_changes() && call.policy().needs_voters {
-            Box::pin(wait_for_voters(&self.member, timeout)).await?;
-        }
-
         if !self.member.has_state() && call.policy().waits_for_state {
             Box::pin(self.member.ready_to_read(Consistency::Linearizable, timeout)).await?;
+        }
+
+        // Only the state says whether the cluster has enough voters, so this check comes second.
+        if !self.member.accepts_changes() && call.policy().needs_voters {
+            Box::pin(wait_for_voters(&self.member, timeout)).await?;
         }
 
         if call.policy().role == Role::Manager && origin.caller != Caller::Internal {

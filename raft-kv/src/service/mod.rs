@@ -10,6 +10,5 @@ pub(crate) mod handlers;
 pub(crate) mod memory_use;
 pub(crate) mod node;
 pub(crate) mod opaque;
-pub(crate) mod requests_in_progress;
 pub(crate) mod server;
 pub(crate) mod start;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
-use raft_kv_pki::{Credentials, UnlockKey};
+use raft_kv_pki::{Credentials, Identity, UnlockKey};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, NotDone};
@@ -24,9 +24,12 @@ use crate::member::config::Tuning;
 use crate::member::disk::data_dir::{DataDir, read_config_from};
 use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::BackgroundTasks;
+use crate::member::requests_in_progress::RequestsInProgress;
 use crate::recovery::damage;
-use crate::service::requests_in_progress::RequestsInProgress;
 
+/// How long a clean shutdown waits until dropped locks and sessions are released. That takes
+/// milliseconds unless the cluster is unavailable, in which case they are left to expire.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a clean shutdown waits for responses to reach their clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a clean shutdown then waits for readers and flushes of the state.
@@ -35,7 +38,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A running member, as returned by [`start`](Self::start).
 ///
 /// Dropping it without calling [`shutdown`](Self::shutdown) has the same effect as a crash. No data
-/// is lost, but the other members notice only after a timeout.
+/// is lost, but the other members notice only after a timeout. The member also stops if the Tokio
+/// runtime that started it is dropped. In each case, its clients then return [`Error::Stopped`].
 pub struct Node {
     pub(crate) tasks: BackgroundTasks,
     pub(super) service: Arc<Service>,
@@ -89,6 +93,37 @@ impl Node {
     #[cfg(any(test, feature = "serving"))]
     pub fn trust(&self) -> raft_kv_net::LiveTrust {
         self.service.member.trust.clone()
+    }
+
+    /// Returns a TLS configuration for a server of your own, such as an axum or tonic API. It
+    /// presents this member's current certificate, and follows renewals and CA rotations.
+    ///
+    /// A client must present a certificate of this cluster whose node has not been removed, and
+    /// `accept` must return true for it. These checks happen in the handshake, so a connection that
+    /// is already open outlives a removal. To find out who has sent a request, pass the connection's
+    /// first certificate to [`Identity::from_cert`]. For HTTP/2, add `h2` to `alpn_protocols`.
+    ///
+    /// ```no_run
+    /// # fn example(node: raft_kv::Node) {
+    /// let mut config = node.tls_server_config(|peer| peer.role == raft_kv::Role::Manager);
+    /// config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    /// # }
+    /// ```
+    pub fn tls_server_config(
+        &self,
+        accept: impl Fn(Identity) -> bool + Send + Sync + 'static,
+    ) -> rustls::ServerConfig {
+        self.service.member.trust.application_server_config(Box::new(accept))
+    }
+
+    /// Returns a TLS configuration for connecting to another node's server. The server is checked in
+    /// the same way as a client is with [`tls_server_config`](Self::tls_server_config). Its host name
+    /// is ignored, so use `accept` to require a role or a particular node.
+    pub fn tls_client_config(
+        &self,
+        accept: impl Fn(Identity) -> bool + Send + Sync + 'static,
+    ) -> rustls::ClientConfig {
+        self.service.member.trust.application_client_config(Box::new(accept))
     }
 
     /// This member's name.
@@ -170,8 +205,9 @@ impl Node {
         Ok(true)
     }
 
-    /// Shuts the member down cleanly. It transfers the leadership, responds to waiting requests,
-    /// flushes its state, and closes all connections.
+    /// Shuts the member down cleanly. It finishes releasing the [locks](crate::locks::Lock) and
+    /// sessions that have been dropped, transfers the leadership, responds to waiting requests,
+    /// flushes its state, and closes all connections. A lock that is still held expires as usual.
     ///
     /// Afterwards, the data directory is unlocked, even if clients of this member still exist.
     /// However, an open watch, stream or snapshot keeps the directory in use, and the shutdown
@@ -180,6 +216,7 @@ impl Node {
     /// # Errors
     /// Returns [`Error::Stopped`] if the member had already failed.
     pub async fn shutdown(mut self) -> Result<(), Error> {
+        wait_for(RELEASE_TIMEOUT, || self.service.member.releases.is_idle()).await;
         let stopped = self.service.member.runtime.stop().await;
 
         // Clients that have not received their response by then get a connection error.
@@ -212,6 +249,7 @@ async fn wait_for(timeout: Duration, done: impl Fn() -> bool) {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        self.service.member.is_gone.store(true, Ordering::Relaxed);
         // Stop the tasks first, so that none of them reacts to the failure.
         self.tasks.abort();
         // After a shutdown this has no effect.
@@ -233,8 +271,8 @@ impl std::fmt::Debug for Node {
 ///
 /// # Errors
 /// Fails if the directory contains no member, or cannot be read.
-pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, DataDirError> {
-    read_config_from(data_dir)
+pub fn stored_config(data_dir: impl AsRef<Path>) -> Result<NodeConfig, DataDirError> {
+    read_config_from(data_dir.as_ref())
 }
 
 /// Checks that the member in `data_dir` is called `name`. [`Node::start`] makes the same check.
@@ -245,7 +283,8 @@ pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, DataDirError> {
 /// # Errors
 /// Fails if the member has a different name, because either the name or the directory must then be
 /// wrong.
-pub fn check_stored_name(data_dir: &Path, name: &str) -> Result<(), DataDirError> {
+pub fn check_stored_name(data_dir: impl AsRef<Path>, name: &str) -> Result<(), DataDirError> {
+    let data_dir = data_dir.as_ref();
     match stored_config(data_dir) {
         Ok(stored) if stored.name != name && !stored.is_provisional => {
             let why = format!(
@@ -263,8 +302,8 @@ pub fn check_stored_name(data_dir: &Path, name: &str) -> Result<(), DataDirError
 ///
 /// # Errors
 /// Fails if the directory contains no member, or cannot be read.
-pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), DataDirError> {
-    credentials_unlocked(data_dir, None)
+pub fn credentials_of(data_dir: impl AsRef<Path>) -> Result<(Credentials, String), DataDirError> {
+    credentials_unlocked(data_dir.as_ref(), None)
 }
 
 /// Like [`credentials_of`], for a member whose disk may be locked.
@@ -272,9 +311,10 @@ pub fn credentials_of(data_dir: &Path) -> Result<(Credentials, String), DataDirE
 /// # Errors
 /// The same as for [`credentials_of`], and [`DataDirError::Locked`] without the correct unlock key.
 pub fn credentials_unlocked(
-    data_dir: &Path,
+    data_dir: impl AsRef<Path>,
     unlock: Option<&UnlockKey>,
 ) -> Result<(Credentials, String), DataDirError> {
+    let data_dir = data_dir.as_ref();
     let node_config = stored_config(data_dir)?;
     let credentials = Keystore::open(data_dir, unlock)?.load()?;
     Ok((credentials, node_config.local_addr().to_string()))

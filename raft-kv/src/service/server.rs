@@ -17,13 +17,13 @@ use raft_kv_types::{CaRequest, Caller, WatchBatch, WatchRequest};
 
 use super::connection::{caller, encode_response, finish, origin, send_response, sender};
 use super::context::Service;
-use super::requests_in_progress::{InProgress, RequestsInProgress};
 use crate::ca::enroll::Port;
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, UNCOUNTED_RESPONSE_BYTES,
     WATCH_BATCH_BYTES,
 };
 use crate::member::network::receive_snapshot::receive_snapshot;
+use crate::member::requests_in_progress::{InProgress, RequestsInProgress};
 use crate::service::access::origin::{RequestOrigin, Reservation};
 use crate::service::handlers::backup;
 use crate::service::handlers::join::{

@@ -12,7 +12,7 @@ use raft_kv_types::BackupReport;
 
 use super::support::{
     alerts_of, cluster, cluster_of, config, end, free_space, issued, join, make_leader, new_client,
-    raised, shut_down, tuning, until, wait_for_leader,
+    raised, shut_down, tuning, until, wait_for_leader, wait_for_voters,
 };
 use crate::auth::AuthChange;
 use crate::backups::BackupKey;
@@ -243,4 +243,28 @@ async fn a_failing_controller_is_a_stored_alert() {
     let alert = raised(&node, AlertKind::ControllerFailing).await;
     assert_eq!(node.orchestrator().alerts().all().await.unwrap(), [alert]);
     shut_down([node]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_leader_whose_runtime_is_blocked_hands_over_and_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.unwrap();
+    let first = runtime.spawn(Node::start(config(dir.path(), "a"))).await.unwrap().unwrap();
+    let second = join(&first, config(dir.path(), "b")).await;
+    let others = [second, join(&first, config(dir.path(), "c")).await];
+    wait_for_voters(&first.client(), 3).await;
+    make_leader(&first.client(), &first).await;
+
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    runtime.spawn(async move { blocked.recv() });
+    let alert = raised(&others[0], AlertKind::RuntimeBlocked).await;
+    assert!(alert.text.starts_with("member a gave up the leadership"), "{alert:?}");
+
+    drop(release);
+    shut_down([first]).await;
+    shut_down(others).await;
+    runtime.shutdown_background();
 }

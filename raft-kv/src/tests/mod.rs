@@ -9,6 +9,7 @@ mod certificate_renewal;
 mod compromise;
 mod costly_requests;
 mod formation;
+mod lifecycle;
 mod load;
 mod locks;
 mod managers;

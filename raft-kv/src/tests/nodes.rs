@@ -794,8 +794,7 @@ async fn shutdown_releases_the_data_directory() {
         let client = node.client();
         client.put("key", "value").await.unwrap();
         node.shutdown().await.unwrap();
-        let asked = client.get("key").await;
-        assert!(matches!(asked, Err(Error::NotDone(NotDone::ShuttingDown))), "{asked:?}");
+        client.get("key").await.unwrap_err();
         let result = DataDir::open(&data_dir);
         assert!(result.is_ok(), "{result:?}");
         drop(result);

@@ -92,7 +92,7 @@ async fn without_a_quorum_a_member_answers_from_its_own_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;
     drop(nodes.pop());
-    let (credentials, addr) = credentials_of(&dir.path().join("a")).unwrap();
+    let (credentials, addr) = credentials_of(dir.path().join("a")).unwrap();
     let client = Client::connect(&[addr], credentials).await.unwrap();
     let (began, client) = (Instant::now(), client.with_leader_timeout(Duration::from_secs(1)));
     let no_leader = Error::NotDone(NotDone::NoLeader);
@@ -229,7 +229,7 @@ async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Pat
 
     for (node, dir) in old.iter().zip(dirs) {
         refused(addr, credentials_of(dir).unwrap().0, "removed").await;
-        let new = credentials_of(&dirs[0].with_file_name("a")).unwrap().0;
+        let new = credentials_of(dirs[0].with_file_name("a")).unwrap().0;
         refused(node.addr(), new, "does not know this node").await;
     }
 
@@ -275,7 +275,7 @@ async fn a_cluster_can_be_recovered_twice() {
     assert_eq!(value(&client, "k").await.as_deref(), Some("2"));
 
     for gone in ["a", "a/epoch-1", "b"] {
-        refused(last.addr(), credentials_of(&dir.path().join(gone)).unwrap().0, "removed").await;
+        refused(last.addr(), credentials_of(dir.path().join(gone)).unwrap().0, "removed").await;
     }
     last.shutdown().await.unwrap();
 }

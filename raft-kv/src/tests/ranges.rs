@@ -35,7 +35,7 @@ fn pods() -> RangeRequest {
 async fn local_and_remote_clients(name: &str) -> (tempfile::TempDir, crate::Node, [Client; 2]) {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &[name]).await.remove(0);
-    let (credentials, addr) = credentials_of(&dir.path().join(name)).unwrap();
+    let (credentials, addr) = credentials_of(dir.path().join(name)).unwrap();
     let remote = Client::connect(&[addr], credentials).await.unwrap();
     let clients = [node.client(), remote];
     fill(&clients[0]).await;

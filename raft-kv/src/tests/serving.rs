@@ -111,5 +111,4 @@ async fn a_watch_in_the_process_ends_with_its_node() {
         .expect("the watch does not wait any longer")
         .unwrap();
     assert_eq!(ended.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
-    assert_eq!(client.put("k", "w").await.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
 }

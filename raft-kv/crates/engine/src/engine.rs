@@ -527,7 +527,7 @@ impl<L: LogView> Engine<L> {
                 Ok(())
             }
             EngineInput::ClientThreadsHang(hang) => {
-                self.health.clients_wait_since = hang.then_some(now);
+                self.health.set_clients_hang(now, hang);
                 Ok(())
             }
             EngineInput::Stop => self.stop(now, out),

@@ -10,6 +10,7 @@
 //! The handover is Raft's leadership transfer (thesis, §3.10): the leader stops appending, brings
 //! its successor up to date, and tells it to campaign at once.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, RaftInput};
@@ -52,6 +53,15 @@ impl<L: LogView> Engine<L> {
     pub(crate) fn health_of(&self, now: Duration, id: NodeId) -> Option<Health> {
         let (at, health) = self.health_reports.get(&id)?;
         (now < *at + self.election_timeout / 2).then_some(*health)
+    }
+
+    /// The members that have recently handed over because their client threads were stuck, each with
+    /// the duration of that stall. Only the leader knows about the other members.
+    pub fn blocked_runtimes(&self, now: Duration) -> BTreeMap<NodeId, Duration> {
+        let reported = |id: NodeId| Some((id, self.health_of(now, id)?.client_stall));
+        let own = (self.me, self.health.client_stall(now));
+        let stalls = self.other_voters().filter_map(reported).chain([own]);
+        stalls.filter(|(_, stall)| !stall.is_zero()).collect()
     }
 
     /// Whether the member `id` can become a voter without harming the cluster. A voter with a full
@@ -121,10 +131,10 @@ impl<L: LogView> Engine<L> {
         let delay = sync_delay.max(apply_delay).max(client_delay);
         self.health.note_delay(now, delay, self.election_timeout);
 
-        if !self.leads()
-            || delay <= self.election_timeout
-            || self.core.status().transfer_to.is_some()
-        {
+        let clients_hang =
+            client_delay > self.election_timeout && !self.health.is_client_delay_familiar(now);
+        let has_stalled = clients_hang || sync_delay.max(apply_delay) > self.election_timeout;
+        if !self.leads() || !has_stalled || self.core.status().transfer_to.is_some() {
             return Ok(());
         }
 
@@ -133,8 +143,7 @@ impl<L: LogView> Engine<L> {
             sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
         // If only the client threads are stuck, this member still applies writes, so every report
         // is behind it.
-        let least_applied =
-            if client_delay > self.election_timeout { 0 } else { self.applied.index };
+        let least_applied = if clients_hang { 0 } else { self.applied.index };
         let is_better =
             |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
         let may_hand_over = can_be_elected && !mutation!(StalledLeaderStays);
@@ -159,6 +168,10 @@ impl<L: LogView> Engine<L> {
                 "this leader has stalled, and hands over to another member; check its disk and its \
                  load"
             );
+        }
+
+        if clients_hang {
+            self.health.blame_clients();
         }
 
         // Leases get their full time, because this member's clients have to find another member

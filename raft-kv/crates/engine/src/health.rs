@@ -12,6 +12,11 @@ use crate::limits::TICK;
 /// heartbeats.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
+/// How long a member reports a stall of its client threads that has made it hand over.
+const STALL_REPORT_TIME: Duration = Duration::from_secs(60);
+/// How long a member then tolerates similar stalls.
+const STALL_MEMORY: Duration = Duration::from_secs(10 * 60);
+
 /// A follower's report on its health.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
@@ -26,8 +31,11 @@ pub struct Health {
     /// The longest wait for the disk, the state machine or the client threads within the last
     /// election timeout.
     pub worst_delay: Duration,
+    /// The duration of the stall of the client threads that has recently made the member hand over
+    /// the leadership; zero if there was none.
+    pub client_stall: Duration,
 }
-wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, apply_pause as micros, committed });
+wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, apply_pause as micros, committed, client_stall as micros });
 
 /// Measures the health of this member.
 #[derive(Debug, Default)]
@@ -40,8 +48,16 @@ pub(crate) struct HealthMeter {
     /// When the apply stage last completed a step.
     pub(crate) stepped_at: Duration,
     /// Set while the client threads are stuck.
-    pub(crate) clients_wait_since: Option<Duration>,
+    clients_wait_since: Option<Duration>,
+    /// The last stall of the client threads that has made this member hand over.
+    handover_stall: Option<Stall>,
     next_report: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    began: Duration,
+    ended: Option<Duration>,
 }
 
 impl HealthMeter {
@@ -69,6 +85,41 @@ impl HealthMeter {
 
     pub(crate) fn client_delay(&self, now: Duration) -> Duration {
         self.clients_wait_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+
+    /// Notes that the client threads have become stuck, or are running again.
+    pub(crate) fn set_clients_hang(&mut self, now: Duration, hang: bool) {
+        self.clients_wait_since = hang.then_some(now);
+        if let Some(stall) = &mut self.handover_stall {
+            stall.ended.get_or_insert(now);
+        }
+    }
+
+    /// Notes that the current stall of the client threads makes this member hand over.
+    pub(crate) fn blame_clients(&mut self) {
+        self.handover_stall = self.clients_wait_since.map(|began| Stall { began, ended: None });
+    }
+
+    /// Whether the client threads are stuck for a reason that another leader would probably have
+    /// too, because this member has already handed over for a stall of about this length.
+    ///
+    /// For example, a manager may compute a plan whenever it becomes the leader. Without this rule,
+    /// the leadership would move on forever, and no plan would ever be stored.
+    pub(crate) fn is_client_delay_familiar(&self, now: Duration) -> bool {
+        let has_recovered = self.handover_stall.is_some_and(|stall| stall.ended.is_some());
+        has_recovered && self.client_delay(now) < 2 * self.handover_stall_within(now, STALL_MEMORY)
+    }
+
+    /// See [`Health::client_stall`].
+    pub(crate) fn client_stall(&self, now: Duration) -> Duration {
+        self.handover_stall_within(now, STALL_REPORT_TIME)
+    }
+
+    /// The duration of the stall that has caused a handover, unless it ended more than `age` ago.
+    fn handover_stall_within(&self, now: Duration, age: Duration) -> Duration {
+        let Some(Stall { began, ended }) = self.handover_stall else { return Duration::ZERO };
+        let until = ended.unwrap_or(now);
+        if now < until + age { until - began } else { Duration::ZERO }
     }
 
     /// Records a delay. The worst delay is remembered for the duration `memory`.
@@ -100,6 +151,7 @@ impl HealthMeter {
             apply_delay,
             apply_pause,
             worst_delay,
+            client_stall: self.client_stall(now),
         })
     }
 }

@@ -32,6 +32,7 @@
 
 mod access;
 mod admission;
+mod application_tls;
 mod bind;
 mod bulk;
 mod client_certificate;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_kv_types::backoff::Backoff;
-use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Header, IdempotencyKey, Revision, Txn, TxnResponse};
 
 use crate::commit_state::OnUnknown;
@@ -30,6 +30,15 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         on_unknown: OnUnknown,
         body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
     ) -> Result<(Revision, T), Error> {
+        self.run_with_error(on_unknown, body).await
+    }
+
+    /// Like [`run`](Self::run), for any type of error.
+    pub(crate) async fn run_with_error<T, E: From<Error>>(
+        &self,
+        on_unknown: OnUnknown,
+        body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, E> + Clone,
+    ) -> Result<(Revision, T), E> {
         let mut backoff =
             Backoff::with_seed(FIRST_CONFLICT_PAUSE, MAX_CONFLICT_PAUSE, self.clock.random());
 
@@ -45,23 +54,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 continue;
             }
 
-            let value = match result {
-                Ok(value) => value,
-                // The revision that the transaction reads from was compacted, so start again at a
-                // newer revision.
-                Err(Error::Rejected(Rejection::Compacted { requested, .. }))
-                    if requested == tx.builder.revision() =>
-                {
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
+            if tx.builder.is_compacted() {
+                continue;
+            }
 
+            let value = result?;
             if let Some(revision) = self.commit(tx.finish()?, on_unknown).await? {
                 return Ok((revision, value));
             }
         }
-        Err(Error::NotDone(NotDone::Busy))
+        Err(Error::NotDone(NotDone::Busy).into())
     }
 
     /// Commits a transaction and returns its revision; `None` if a condition failed and nothing was

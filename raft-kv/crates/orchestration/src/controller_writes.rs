@@ -6,9 +6,10 @@ use parking_lot::Mutex;
 use raft_kv_types::error::Error;
 use raft_kv_types::{Compare, IdempotencyKey, Revision, Txn, TxnOp};
 
-use crate::store::{Clock, KeyValueStore};
+use crate::commit_state::CommitState;
+use crate::layout;
+use crate::store::KeyValueStore;
 use crate::txn_builder::TxnBuilder;
-use crate::{Orchestrator, layout};
 
 /// The writes of one controller on one member. They outlast a term, as the cache does.
 #[derive(Debug, Default)]
@@ -59,6 +60,33 @@ impl ControllerWrites {
         self.statuses.lock().clear();
     }
 
+    /// Makes sure that each unsettled write has either committed or never will. The committed writes
+    /// are recorded in `commits`, so that the cache waits for them. Cancel safe.
+    pub async fn settle(
+        &self,
+        store: &impl KeyValueStore,
+        commits: &CommitState,
+    ) -> Result<(), Error> {
+        loop {
+            let Some((key, effects)) = self.unsettled.lock().first().cloned() else {
+                return Ok(());
+            };
+
+            // If the write has been executed, the store repeats its response. Otherwise, this
+            // request uses up the key, and the write will be ignored if it still arrives.
+            match store.txn_once(key, failing_write()).await {
+                Ok((header, response)) if response.succeeded => {
+                    if effects.changes_reserved_keys {
+                        commits.changed_reserved_keys(header.revision);
+                    }
+                }
+                Ok(_) | Err(Error::Rejected(_)) => self.forget(&effects),
+                Err(error) => return Err(error),
+            }
+            self.unsettled.lock().remove(0);
+        }
+    }
+
     fn forget(&self, uncommitted: &Effects) {
         for (key, value) in &uncommitted.statuses {
             self.take_status(key, value);
@@ -81,33 +109,6 @@ impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         let unfinished = self.effects.take().map(|effects| (self.key, effects));
         self.writes.unsettled.lock().extend(unfinished);
-    }
-}
-
-impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Makes sure that each unsettled write has either committed or never will, so that
-    /// [`Cache::catch_up`](crate::Cache::catch_up) can wait for it. Cancel safe.
-    pub(crate) async fn settle_writes(&self) -> Result<(), Error> {
-        let Some(writes) = &self.controller_writes else { return Ok(()) };
-
-        loop {
-            let Some((key, effects)) = writes.unsettled.lock().first().cloned() else {
-                return Ok(());
-            };
-
-            // If the write has been executed, the store repeats its response. Otherwise, this
-            // request uses up the key, and the write will be ignored if it still arrives.
-            match self.store.txn_once(key, failing_write()).await {
-                Ok((header, response)) if response.succeeded => {
-                    if effects.changes_reserved_keys {
-                        self.commits.changed_reserved_keys(header.revision);
-                    }
-                }
-                Ok(_) | Err(Error::Rejected(_)) => writes.forget(&effects),
-                Err(error) => return Err(error),
-            }
-            writes.unsettled.lock().remove(0);
-        }
     }
 }
 

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
-use serde::de::Error as _;
+use serde::Serialize;
+use serde::de::{DeserializeOwned, Error as _};
 use serde_json::value::RawValue;
 
 /// The same limit on nesting as in `serde_json`. It protects the stack.
@@ -90,6 +91,12 @@ impl Json {
             scalar => scalar.clone(),
         }
     }
+}
+
+/// Decodes `text` as a `K`, and encodes the result again.
+pub(crate) fn round_trip<K: Serialize + DeserializeOwned>(text: &[u8]) -> Option<Json> {
+    let value: K = serde_json::from_slice(text).ok()?;
+    Json::parse(&serde_json::to_vec(&value).ok()?).ok()
 }
 
 /// Returns the value of a number that has a fraction or an exponent, or `None` for an integer.

@@ -44,7 +44,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ///
     /// If another writer changes what `body` has read, `body` runs again, so it must have no side
     /// effects. If the response is lost, the store is asked for the outcome. The changes are never
-    /// made twice.
+    /// made twice. To return an error type of your own, use [`try_transact`](Self::try_transact).
     ///
     /// ```no_run
     /// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator, Task};
@@ -73,7 +73,43 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         &self,
         body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
     ) -> Result<T, Error> {
-        Ok(self.run(OnUnknown::Resolve, body).await?.1)
+        self.try_transact(body).await
+    }
+
+    /// Like [`transact`](Self::transact), for a `body` that returns an error type of your own. This is
+    /// a separate method because the compiler often can't infer that type.
+    ///
+    /// ```no_run
+    /// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator};
+    /// # use raft_kv_types::error::Error;
+    /// enum BookingError {
+    ///     Taken,
+    ///     Store(Error),
+    /// }
+    ///
+    /// impl From<Error> for BookingError {
+    ///     fn from(error: Error) -> Self {
+    ///         Self::Store(error)
+    ///     }
+    /// }
+    ///
+    /// async fn book(state: Orchestrator<impl KeyValueStore, impl Clock>) -> Result<(), BookingError> {
+    ///     let booking = state.try_transact(async |tx| match tx.get("seats/7").await? {
+    ///         Some(_) => Err(BookingError::Taken),
+    ///         None => Ok(tx.put("seats/7", "alice")?),
+    ///     });
+    ///     booking.await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Any error from `body`, in which case nothing was changed, and the other errors of
+    /// [`transact`](Self::transact).
+    pub async fn try_transact<T, E: From<Error>>(
+        &self,
+        body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        Ok(self.run_with_error(OnUnknown::Resolve, body).await?.1)
     }
 }
 

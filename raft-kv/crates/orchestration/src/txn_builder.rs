@@ -39,6 +39,8 @@ pub struct TxnBuilder<'a, S> {
     unchanged_ranges: BTreeMap<Bytes, KeyRange>,
     /// Keys with a generated ID, which nobody else can have written.
     fresh: BTreeSet<Bytes>,
+    /// Whether a read has failed because `revision` has been compacted.
+    is_compacted: bool,
 }
 
 impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
@@ -57,6 +59,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
             unchanged_keys,
             unchanged_ranges,
             fresh,
+            is_compacted: false,
         }
     }
 
@@ -76,6 +79,15 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         self.revision
     }
 
+    /// Whether the transaction must start again, because its revision has been compacted.
+    pub fn is_compacted(&self) -> bool {
+        self.is_compacted
+    }
+
+    fn note_compaction(&mut self, error: &Error) {
+        self.is_compacted |= matches!(error, Error::Rejected(Rejection::Compacted { .. }));
+    }
+
     /// Declares that a key has a generated ID. It then needs no read and no condition.
     pub fn mark_fresh(&mut self, key: Bytes) {
         self.read.insert(key.clone(), None);
@@ -89,8 +101,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         keys.sort();
         keys.dedup();
         for keys in keys.chunks(MAX_ORCHESTRATION_READ_KEYS) {
-            let (revision, found) =
-                read_keys(self.store, keys, self.revision, self.consistency).await?;
+            let read = read_keys(self.store, keys, self.revision, self.consistency).await;
+            let (revision, found) = read.inspect_err(|error| self.note_compaction(error))?;
             self.revision = revision;
             self.read.extend(keys.iter().cloned().zip(found));
         }
@@ -151,7 +163,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
             ..Default::default()
         };
 
-        let (header, found) = self.store.range(request).await?;
+        let listed = self.store.range(request).await;
+        let (header, found) = listed.inspect_err(|error| self.note_compaction(error))?;
         if self.revision == 0 {
             self.revision = header.revision;
         }

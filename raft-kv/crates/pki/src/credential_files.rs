@@ -34,10 +34,15 @@ const MAX_PEM_BYTES: u64 = 1024 * 1024;
 /// # Errors
 /// [`Rejection::Invalid`] if a file can't be read, [`Rejection::CertificateRejected`] if its
 /// content is invalid.
-pub fn read_credentials(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Rejection> {
+pub fn read_credentials(
+    cacert: impl AsRef<Path>,
+    cert: impl AsRef<Path>,
+    key: impl AsRef<Path>,
+) -> Result<Credentials, Rejection> {
+    let key = key.as_ref();
     let mut attempts = 1;
     loop {
-        match read_once(cacert, cert, key) {
+        match read_once(cacert.as_ref(), cert.as_ref(), key) {
             // The key may not match the certificate if another process has just replaced the files.
             Err(Rejection::CertificateRejected { .. }) if attempts < MAX_READS => attempts += 1,
             read => return read,
@@ -49,7 +54,8 @@ pub fn read_credentials(cacert: &Path, cert: &Path, key: &Path) -> Result<Creden
 ///
 /// # Errors
 /// The same as for [`read_credentials`].
-pub fn read_credentials_in(dir: &Path) -> Result<Credentials, Rejection> {
+pub fn read_credentials_in(dir: impl AsRef<Path>) -> Result<Credentials, Rejection> {
+    let dir = dir.as_ref();
     let [cacert, cert, key] = CERT_FILES.map(|name| dir.join(name));
     read_credentials(&cacert, &cert, &key)
 }
@@ -78,7 +84,11 @@ fn read_once(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Reje
 ///
 /// # Errors
 /// [`StorageFailure`] naming the file.
-pub fn write_credentials(dir: &Path, credentials: &Credentials) -> Result<(), StorageFailure> {
+pub fn write_credentials(
+    dir: impl AsRef<Path>,
+    credentials: &Credentials,
+) -> Result<(), StorageFailure> {
+    let dir = dir.as_ref();
     std::fs::create_dir_all(dir).map_err(failed(dir, "creating it"))?;
 
     for (name, content) in planned_writes(dir, credentials) {
@@ -110,7 +120,11 @@ fn planned_writes(dir: &Path, credentials: &Credentials) -> Vec<(&'static str, S
 ///
 /// # Errors
 /// [`StorageFailure`] naming the file.
-pub fn replace_credentials(dir: &Path, credentials: &Credentials) -> Result<(), StorageFailure> {
+pub fn replace_credentials(
+    dir: impl AsRef<Path>,
+    credentials: &Credentials,
+) -> Result<(), StorageFailure> {
+    let dir = dir.as_ref();
     let _lock = lock_credentials(dir)?;
     replace_locked(dir, credentials)
 }
@@ -191,7 +205,7 @@ fn replacement_steps(
     credentials: &Credentials,
 ) -> Result<Vec<LinkStep>, StorageFailure> {
     let fresh = new_set(dir)?;
-    write_credentials(&dir.join(&fresh), credentials)?;
+    write_credentials(dir.join(&fresh), credentials)?;
 
     let is_linked = |name: &str| {
         fs::read_link(dir.join(name)).is_ok_and(|to| to == Path::new(CURRENT).join(name))

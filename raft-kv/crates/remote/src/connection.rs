@@ -518,7 +518,7 @@ impl RemoteConnection {
                 Ok(Err(error)) | Err(error) => error,
             };
 
-            if !error.is_transient() {
+            if !error.may_succeed_elsewhere() {
                 return Err(error);
             }
             self.discard(&connection);

@@ -117,10 +117,11 @@ pub async fn readmit(
 /// # Errors
 /// The same as for [`readmit`], and [`Error::Stopped`] if the files cannot be written.
 pub async fn readmit_in(
-    dir: &Path,
+    dir: impl AsRef<Path>,
     token: &str,
     endpoints: &[String],
 ) -> Result<RenewalStatus, Error> {
+    let dir = dir.as_ref();
     let old = read_credentials_in(dir)?;
     let key = stored_next_key(dir, &old).await?;
     let credentials = request_readmission(&old, &key, token, endpoints).await?;

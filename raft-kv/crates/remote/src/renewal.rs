@@ -40,7 +40,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// # Errors
 /// [`Error::Rejected`] if the certificate or an endpoint is invalid; [`Error::NotDone`] if no
 /// endpoint responds; [`Error::Stopped`] if files can't be written.
-pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatus, Error> {
+pub async fn renew_once(
+    endpoints: &[String],
+    dir: impl AsRef<Path>,
+) -> Result<RenewalStatus, Error> {
+    let dir = dir.as_ref();
     let credentials = read_credentials_in(dir)?;
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
     let remote = RemoteConnection::connect(endpoints, credentials.clone()).await?;

@@ -124,6 +124,10 @@ alert_kinds! {
     23 => FrequentElections("frequent-elections", Warning, Cluster, 0):
         "Five leaders were elected within five minutes, and the last one less than a minute ago.",
         "operate/troubleshooting.md#a-member-is-slow-or-behind";
+    27 => RuntimeBlocked("runtime-blocked", Warning, Cluster, 0):
+        "A member has given up the leadership because its Tokio runtime was blocked. The alert \
+         ends a minute after the runtime has resumed.",
+        "get-started/link.md#do-not-block-the-runtime";
     24 => LearnerNotPromoted("learner-not-promoted", Warning, Member, 60 * 60):
         "A new member has not become a voter.",
         "operate/troubleshooting.md#a-member-is-slow-or-behind";
@@ -171,7 +175,7 @@ alert_kinds! {
         "Three tasks in the same slot have failed within two minutes.",
         "operate/alerts.md#alerts-about-workers-and-tasks";
     11 => ControllerFailing("controller-failing", Warning, Orchestration, 0):
-        "A controller fails repeatedly for the same object.",
+        "A controller fails repeatedly for the same object, or a call for it has timed out.",
         "operate/alerts.md#alerts-about-workers-and-tasks";
     14 => IndexConflict("index-conflict", Warning, Orchestration, 0):
         "Objects violate an index, because they predate it or were restored by a rollback.",

@@ -79,14 +79,22 @@ impl Error {
         }
     }
 
-    /// Whether a read that has failed with this error may succeed later, or on another member. This
+    /// Whether a read that has failed with this error may succeed if the same client repeats it. This
     /// does not make it safe to repeat a write: see [`Error::Unknown`].
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Rejected(Rejection::HandshakeFailed { .. }) => true,
-            Self::Rejected(_) | Self::Unknown(Unknown::UnreadableResponse) => false,
-            Self::NotDone(_) | Self::Unknown(_) | Self::Stopped(_) => true,
+            Self::Rejected(_) | Self::Unknown(Unknown::UnreadableResponse) | Self::Stopped(_) => {
+                false
+            }
+            Self::NotDone(_) | Self::Unknown(_) => true,
         }
+    }
+
+    /// Whether a read that has failed with this error may succeed on another member. Unlike with
+    /// [`is_transient`](Self::is_transient), this includes a member that has stopped.
+    pub fn may_succeed_elsewhere(&self) -> bool {
+        self.is_transient() || matches!(self, Self::Stopped(_))
     }
 
     /// The same error as it is shown to a worker. Workers must not learn about members or about
@@ -1127,6 +1135,7 @@ mod tests {
         assert!(!Error::Unknown(Unknown::UnreadableResponse).is_transient());
         assert!(Error::Unknown(Unknown::ConnectionLost).is_transient());
         assert!(Error::NotDone(NotDone::NoLeader).is_transient());
-        assert!(Error::Stopped("the disk has failed".into()).is_transient());
+        assert!(!Error::Stopped("the disk has failed".into()).is_transient());
+        assert!(Error::Stopped("the disk has failed".into()).may_succeed_elsewhere());
     }
 }

@@ -61,7 +61,7 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
             Process::start(command.current_dir(&dir).args(["one", &member_addr, &client_addr]))
                 .unwrap();
         let credentials =
-            || Ok(raft_kv::certificates::credentials_of(&dir.path().join("data/one")).ok());
+            || Ok(raft_kv::certificates::credentials_of(dir.path().join("data/one")).ok());
         let (credentials, addr) =
             wait_for("the manager's certificate", LIMIT, credentials).unwrap();
         let connect = async {

@@ -89,7 +89,7 @@ impl TestCluster {
 
     /// A client with the certificate of the first manager.
     async fn client(&self) -> Client {
-        let (credentials, addr) = credentials_of(&self.path("m0")).unwrap();
+        let (credentials, addr) = credentials_of(self.path("m0")).unwrap();
         Client::connect(&[addr], credentials).await.unwrap()
     }
 

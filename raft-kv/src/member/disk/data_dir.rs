@@ -83,7 +83,8 @@ const OTHER_FILES: [&str; 10] = [
 ///
 /// This function also returns `true` after an interrupted restore. Starting a member then fails
 /// with [`DataDirError::InterruptedRestore`], instead of bootstrapping an empty cluster.
-pub fn holds_member(data_dir: &Path) -> bool {
+pub fn holds_member(data_dir: impl AsRef<Path>) -> bool {
+    let data_dir = data_dir.as_ref();
     DataDir::holds_member(data_dir) || Staging::find(data_dir, StagingPurpose::Restore).is_some()
 }
 

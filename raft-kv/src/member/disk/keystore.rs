@@ -339,7 +339,7 @@ impl Keystore {
         let mut last_error =
             Rejection::CertificateRejected { why: "its private key is missing".into() };
         if matches!(open.stored_key, StoredMemberKey::Clear(_)) {
-            match read_credentials(&at("cacert.pem"), &at("cert.pem"), &at("key.pem")) {
+            match read_credentials(at("cacert.pem"), at("cert.pem"), at("key.pem")) {
                 // After an interrupted renewal or damage of the file, the keyring has the key.
                 Err(rejection) => last_error = rejection,
                 Ok(read) => return Ok(read),

@@ -93,7 +93,8 @@ async fn wait(dir: &Path) -> Result<Keystore, DataDirError> {
 ///
 /// # Errors
 /// [`DataDirError`]: no member is waiting there, or the key is wrong.
-pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), DataDirError> {
+pub async fn unlock(data_dir: impl AsRef<Path>, key: &UnlockKey) -> Result<(), DataDirError> {
+    let data_dir = data_dir.as_ref();
     let wrong = |why: &str| Err(DataDirError::unusable(data_dir, why));
     match ask(data_dir, &key.to_text()).await {
         Ok(response) if response == OPENED => Ok(()),
@@ -145,14 +146,14 @@ pub(crate) async fn serve_key(
 /// Asks the running member in `data_dir` for the cluster's unlock key. It needs no quorum and no
 /// certificate, only access to the directory. Returns `None` if no member runs there, or if
 /// autolock is off.
-pub async fn running_unlock_key(data_dir: &Path) -> Option<UnlockKey> {
-    ask(data_dir, SHOW).await.ok()?.parse().ok()
+pub async fn running_unlock_key(data_dir: impl AsRef<Path>) -> Option<UnlockKey> {
+    ask(data_dir.as_ref(), SHOW).await.ok()?.parse().ok()
 }
 
 /// Whether the member in `data_dir` needs the unlock key to start.
 ///
 /// # Errors
 /// [`DataDirError`]: the directory holds no member, or is damaged.
-pub fn is_locked(data_dir: &Path) -> Result<bool, DataDirError> {
-    Keystore::is_locked(data_dir)
+pub fn is_locked(data_dir: impl AsRef<Path>) -> Result<bool, DataDirError> {
+    Keystore::is_locked(data_dir.as_ref())
 }

@@ -1,9 +1,10 @@
 //! The leader's checks of the other members and of the cluster's data.
 
-use std::time::SystemTime;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::info::{Follower, Info};
-use raft_kv_types::{AlertKind, BackupStatus, Member, Usage};
+use raft_kv_types::{AlertKind, BackupStatus, Member, NodeId, Usage};
 
 use crate::limits::MEMBER_LAG_ENTRIES;
 use crate::member::health::alert_list::Finding;
@@ -36,6 +37,23 @@ pub(super) fn all(
         (AlertKind::QuotaNearlyReached, about_cluster(high_usage(info.usage))),
         (AlertKind::BackupOverdue, about_cluster(overdue_backup(&info.backups, now))),
     ]
+}
+
+/// Explains why the leadership has moved away from the members that have had these `stalls`.
+pub(super) fn blocked_runtimes(
+    stalls: &BTreeMap<NodeId, Duration>,
+    members: &[Member],
+) -> Vec<Finding> {
+    let finding = |Member { record, .. }: &Member| {
+        let text = format!(
+            "member {} gave up the leadership, because its Tokio runtime was blocked for {} s; \
+             look for blocking calls in the manager's async code, and check the CPU load",
+            record.name,
+            stalls.get(&record.id)?.as_secs().max(1)
+        );
+        Some(Finding::new(record.id, text))
+    };
+    members.iter().filter_map(finding).collect()
 }
 
 /// Describes a follower that has not responded recently. Raft periodically forgets which followers

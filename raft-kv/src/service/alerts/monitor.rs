@@ -89,6 +89,15 @@ impl AlertMonitor {
                 report(kind, findings);
             }
             report(AlertKind::FrequentElections, Vec::from_iter(self.elections.finding(now)));
+
+            if let Ok(stalls) =
+                timeout(RAFT_THREAD_TIMEOUT, member.runtime.blocked_runtimes()).await
+            {
+                report(
+                    AlertKind::RuntimeBlocked,
+                    cluster_checks::blocked_runtimes(&stalls?, &members),
+                );
+            }
         }
         Ok(())
     }

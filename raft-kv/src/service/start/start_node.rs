@@ -61,6 +61,7 @@ use crate::member::network::receive_frames::forward_frames;
 use crate::member::network::receive_snapshot::remove_partial_snapshot_later;
 use crate::member::network::transport::MemberTransport;
 use crate::member::network::{membership, transport};
+use crate::member::requests_in_progress::RequestsInProgress;
 use crate::recovery::no_room::NoRoomTask;
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
@@ -76,7 +77,6 @@ use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::retention::RetentionTask;
 use crate::service::handlers::{quota, renewals, rollback_points};
 use crate::service::node::{Node, check_stored_name};
-use crate::service::requests_in_progress::RequestsInProgress;
 use crate::service::{alerts, server};
 
 /// The number of frames and other connection events that can be queued for the Raft loop.
@@ -492,6 +492,8 @@ impl Node {
             fleet_counts: Mutex::default(),
             renewals: Arc::default(),
             controllers: Mutex::default(),
+            releases: RequestsInProgress::default(),
+            is_gone: AtomicBool::new(false),
         });
         let service = Arc::new(new_service(&member, signer, admitted, pool, &dir, &tuning)?);
         transport.connect(&member);

@@ -442,7 +442,7 @@ impl<'a> RotationFollower<'a> {
             let failure: Failure = match self.client.ca_status().await {
                 Ok(status) => return Ok(status),
                 Err(error @ Error::Rejected(Rejection::CertificateRejected { .. })) => error.into(),
-                Err(error) if error.is_transient() => error.into(),
+                Err(error) if error.may_succeed_elsewhere() => error.into(),
                 Err(error) => return Err(error.into()),
             };
 

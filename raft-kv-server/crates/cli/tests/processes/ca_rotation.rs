@@ -122,7 +122,7 @@ async fn check_rotations(size: usize, rounds: usize) -> Duration {
     let (temp_dir, members) = cluster_of(size);
     let load = Load::start(temp_dir.path(), &members).await;
     load.wait_for_writes(100).await;
-    let old = read_credentials_in(&temp_dir.path().join("client-0")).unwrap();
+    let old = read_credentials_in(temp_dir.path().join("client-0")).unwrap();
 
     let mut longest = Duration::ZERO;
     for round in 0..rounds {

@@ -242,7 +242,7 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
         let ClientFiles(files) = ClientFiles::issue(&members[0], name, temp_dir.path(), &[]);
         legitimate.push(LegitimateClient::start(&members, &files).await);
     }
-    let alice = read_credentials_in(&temp_dir.path().join("alice")).unwrap();
+    let alice = read_credentials_in(temp_dir.path().join("alice")).unwrap();
     let token =
         members[0].cli(&["token", "create", "client"]).json()["token"].as_str().unwrap().to_owned();
     let mut off = members.pop().unwrap();

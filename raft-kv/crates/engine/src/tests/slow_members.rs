@@ -112,6 +112,25 @@ fn the_leader_and_the_leases_stay_while_the_client_threads_of_all_members_hang()
 }
 
 #[test]
+fn the_leadership_stops_moving_if_every_new_leader_blocks_its_client_threads() {
+    let (mut cluster, ..) = three_voters();
+    let first_term = cluster.term();
+    let block_for = |cluster: &mut TestCluster, time| {
+        let leader = cluster.leader().unwrap();
+        HANG_CLIENTS(cluster, leader);
+        cluster.run_for(time);
+        cluster.process(leader, vec![EngineInput::ClientThreadsHang(false)]);
+        cluster.run_for(2 * SECOND);
+        cluster.leader() != Some(leader)
+    };
+
+    while block_for(&mut cluster, 2 * SECOND) {
+        assert!(cluster.term() <= first_term + 3, "a member has handed over twice");
+    }
+    assert!(block_for(&mut cluster, 10 * SECOND), "a much longer stall is tolerated");
+}
+
+#[test]
 fn a_leader_with_a_hung_disk_stays_if_its_vote_is_needed() {
     let (mut cluster, leader, follower) = three_voters();
     let term = cluster.term();

@@ -615,14 +615,14 @@ fn credential_files_are_private() {
     let at = |name| dir.path().join(name);
     for _ in 0..2 {
         write_credentials(dir.path(), &credentials).unwrap();
-        let read = read_credentials(&at("cacert.pem"), &at("cert.pem"), &at("key.pem"));
+        let read = read_credentials(at("cacert.pem"), at("cert.pem"), at("key.pem"));
         assert_eq!(read.unwrap(), credentials);
     }
     for name in ["cacert.pem", "cert.pem", "key.pem"] {
         assert_eq!(std::fs::metadata(at(name)).unwrap().permissions().mode() & 0o777, 0o600);
     }
-    let swapped = read_credentials(&at("cacert.pem"), &at("key.pem"), &at("cert.pem"));
+    let swapped = read_credentials(at("cacert.pem"), at("key.pem"), at("cert.pem"));
     assert!(swapped.unwrap_err().to_string().contains("cert file"));
-    let missing = read_credentials(&at("none"), &at("cert.pem"), &at("key.pem"));
+    let missing = read_credentials(at("none"), at("cert.pem"), at("key.pem"));
     assert!(missing.unwrap_err().to_string().contains("none"));
 }

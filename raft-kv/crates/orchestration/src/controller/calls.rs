@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{Leader, Next};
+use super::leader::Leader;
+use super::retry_queue::Next;
 use crate::leadership::catch_panic;
 
 /// Why a call has not succeeded.

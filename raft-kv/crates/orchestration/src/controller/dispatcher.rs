@@ -67,7 +67,9 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
             // This order matters. A call whose key is no longer in use can't begin another write, so
             // all its writes are settled here, and then reach the cache.
             let in_use = self.controller.keys_in_use.current();
-            self.orchestrator.settle_writes().await?;
+            if let Some(writes) = &self.orchestrator.controller_writes {
+                writes.settle(self.orchestrator.store(), &self.orchestrator.commits).await?;
+            }
             let changed = self.cache.catch_up().await?;
 
             for (key, result) in ended.drain(..) {

@@ -3,40 +3,29 @@
 
 mod calls;
 mod dispatcher;
+mod leader;
 mod retry_queue;
+mod run;
 mod status;
 #[cfg(test)]
 mod tests;
 mod threads;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::fmt::Display;
-use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use calls::{Call, Failure, KeysInUse};
-use dispatcher::{Dispatcher, EndedCall};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use calls::KeysInUse;
+pub use leader::Leader;
 use parking_lot::Mutex;
-use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Leadership, NodeId};
+use raft_kv_types::Leadership;
 pub use retry_queue::Next;
 pub use status::ControllerStatus;
-use status::Reporter;
-use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
-use crate::limits::{DEFAULT_STALL_TIMEOUT, MAX_RECONCILE_PAUSE};
+use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
-use crate::{Cache, CachedState, Fence, Index, Kind, Orchestrator, run_while_leader};
-
-/// Pause after the cache of a follower has failed.
-const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
+use crate::{Index, Kind, Orchestrator};
 
 /// Calls a function for each key whose state has changed, but only on the leader. A key is the ID
 /// of an object.
@@ -85,63 +74,9 @@ pub struct Controller<S, C> {
     status: Arc<Mutex<ControllerStatus>>,
 }
 
-/// The handle through which a [`Controller`] reads the cached state and calls the methods of a
-/// fenced [`Orchestrator`].
-#[derive(Clone, Debug)]
-pub struct Leader<S, C> {
-    orchestrator: Orchestrator<S, C>,
-    fence: Fence,
-    state: Arc<CachedState>,
-    /// How many workers the calls with this state have taken.
-    placed: Arc<AtomicUsize>,
-}
-
-impl<S, C> Leader<S, C> {
-    /// All objects, tasks and workers, as they were when the call began.
-    pub fn state(&self) -> &CachedState {
-        &self.state
-    }
-
-    /// Like [`CachedState::least_loaded`], but continues after the workers that this call, and
-    /// any calls that began together with it, have already taken.
-    pub fn placements(&self) -> impl Iterator<Item = NodeId> {
-        let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
-        rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// Chooses a worker for a new task in each of a service's `slots`. This is like
-    /// [`placements`](Self::placements), but a retry avoids the workers on which its slot has
-    /// failed within the last hour. If it has failed on all of them, they take turns. There are no
-    /// results if no worker is available.
-    pub fn place_slots(
-        &self,
-        service: &str,
-        slots: impl IntoIterator<Item = u64>,
-    ) -> impl Iterator<Item = (u64, NodeId)>
-    where
-        S: KeyValueStore,
-        C: Clock,
-    {
-        self.state.place_slots(service, slots, self.placements(), self.clock().now())
-    }
-
-    /// The fence, for writes that do not use the orchestrator.
-    pub fn fence(&self) -> &Fence {
-        &self.fence
-    }
-}
-
-impl<S, C> Deref for Leader<S, C> {
-    type Target = Orchestrator<S, C>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.orchestrator
-    }
-}
-
 impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     /// Creates a controller that runs while `leadership` says that this member leads. `name` is the
-    /// name of its [`Fence`], so it must be the same on all members and unique among controllers.
+    /// name of its [`Fence`](crate::Fence), so it must be the same on all members and unique among controllers.
     pub fn new(
         name: &str,
         orchestrator: Orchestrator<S, C>,
@@ -199,131 +134,5 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     pub fn observer(&self) -> impl Fn() -> Option<ControllerStatus> + Send + Sync + use<S, C> {
         let status = Arc::downgrade(&self.status);
         move || Some(status.upgrade()?.lock().clone())
-    }
-
-    /// Runs the controller and all its calls in the calling task, as the simulator requires. Returns
-    /// when the member stops. Unlike with [`spawn`](Self::spawn), a call must not block its thread.
-    pub async fn run<F, Fut, E>(self, reconcile: F)
-    where
-        F: Fn(Leader<S, C>, String) -> Fut,
-        Fut: Future<Output = Result<Next, E>>,
-        E: Display,
-    {
-        self.work(|call| call.run(&reconcile)).await;
-    }
-
-    /// Leads or follows until the member stops. `execute` decides where a call runs.
-    async fn work<Fut>(&self, execute: impl Fn(Call<S, C>) -> Fut)
-    where
-        Fut: Future<Output = Result<Next, String>>,
-    {
-        let Orchestrator { store, clock, .. } = self.orchestrator.clone();
-        let cache = tokio::sync::Mutex::new(Cache::unread(self.orchestrator.clone()));
-        let elected = Notify::new();
-
-        let lead = async |context: crate::LeaderContext| {
-            elected.notify_one();
-            let mut cache = cache.lock().await;
-            let reporter = Reporter(self.status.clone());
-            let dispatcher = Dispatcher::new(self, context.fence.clone(), &mut cache, &reporter);
-            let (start, calls) = mpsc::unbounded_channel();
-            let (report, results) = mpsc::unbounded_channel();
-
-            let Err(error) = tokio::select! {
-                biased;
-                never = self.add_indexes(context.fence, &reporter) => match never {},
-                ended = dispatcher.run(start, results) => ended,
-                never = self.run_calls(calls, report, &execute) => match never {},
-            };
-            tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
-        };
-
-        tokio::select! {
-            biased;
-            () = run_while_leader(self.leadership.clone(), store, clock, &self.name, lead) => {}
-            never = self.follow(&cache, &elected) => match never {},
-        }
-    }
-
-    /// Keeps the cache up to date while the leader's loop is not using it.
-    async fn follow(
-        &self,
-        cache: &tokio::sync::Mutex<Cache<S, C>>,
-        elected: &Notify,
-    ) -> Infallible {
-        loop {
-            let mut cache = cache.lock().await;
-            let step = async {
-                if let Err(error) = cache.changed().await {
-                    static FAILED: LogLimit = LogLimit::new();
-                    // A member that has no leader logs that itself.
-                    if !matches!(error, Error::NotDone(NotDone::NoLeader | NotDone::ShuttingDown))
-                        && let Some(omitted) = FAILED.admit()
-                    {
-                        tracing::warn!(controller = self.name, %error, omitted, "the cache of a follower is behind");
-                    }
-                    self.orchestrator.clock().sleep(FOLLOW_RETRY_PAUSE).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                () = elected.notified() => {}
-                () = step => {}
-            }
-        }
-    }
-
-    /// Adds the indexes of all kinds, and reports any that cannot be added.
-    async fn add_indexes(&self, fence: Fence, reporter: &Reporter) -> Infallible {
-        let orchestrator = self.orchestrator.fenced(fence);
-        for (kind, indexes) in self.kinds.iter().filter(|(_, indexes)| !indexes.is_empty()) {
-            while let Err(error) = orchestrator.ensure_indexes(kind, indexes).await {
-                reporter.set_problem(kind, Some(format!("to index the kind {kind}: {error}")));
-                self.orchestrator.clock().sleep(MAX_RECONCILE_PAUSE).await;
-            }
-            reporter.set_problem(kind, None);
-        }
-        std::future::pending().await
-    }
-
-    /// Runs the dispatcher's `calls`. This is a separate loop, so that the calls make progress while
-    /// the dispatcher is waiting for the store.
-    async fn run_calls<Fut>(
-        &self,
-        mut calls: UnboundedReceiver<Call<S, C>>,
-        report: UnboundedSender<EndedCall>,
-        execute: &impl Fn(Call<S, C>) -> Fut,
-    ) -> Infallible
-    where
-        Fut: Future<Output = Result<Next, String>>,
-    {
-        let mut running = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                biased;
-                Some(call) = calls.recv() => {
-                    running.push(self.with_timeout(call.key.clone(), execute(call)));
-                }
-                Some(ended) = running.next() => drop(report.send(ended)),
-            }
-        }
-    }
-
-    /// Measures the `call` for `key`, and drops it if it takes too long.
-    async fn with_timeout(
-        &self,
-        key: String,
-        call: impl Future<Output = Result<Next, String>>,
-    ) -> EndedCall {
-        let clock = self.orchestrator.clock();
-        let began = clock.uptime();
-        let result = tokio::select! {
-            biased;
-            result = call => result.map_err(Failure::Error),
-            () = clock.sleep(self.stall_timeout) => Err(Failure::TimedOut(self.stall_timeout)),
-        };
-
-        self.status.lock().durations.record(clock.uptime().saturating_sub(began));
-        (key, result)
     }
 }

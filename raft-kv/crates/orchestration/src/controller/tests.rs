@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use raft_kv_types::error::Error;
 use raft_kv_types::{NodeId, RaftRole};
 use tokio::time::{Instant, sleep};
 

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::json::Json;
+use crate::json::{Json, round_trip};
 use unchanged_values::with_stored_values;
 use unknown_fields::{add_unknown_fields, without_zeros};
 
@@ -92,10 +92,4 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
         "this manager does not know the stored {unknown}, and can't preserve it; use a newer \
          manager, or `raft-kv state update`"
     ))
-}
-
-/// Decodes `text` as a `K`, and encodes the result again.
-fn round_trip<K: Serialize + DeserializeOwned>(text: &[u8]) -> Option<Json> {
-    let value: K = serde_json::from_slice(text).ok()?;
-    Json::parse(&serde_json::to_vec(&value).ok()?).ok()
 }

@@ -7,8 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::pairs::Pairs;
-use super::round_trip;
-use crate::json::Json;
+use crate::json::{Json, round_trip};
 
 /// A set of two items keeps its order in about half of all round trips. If it does so in all of
 /// them, it is taken for a list, which costs only an unnecessary write.

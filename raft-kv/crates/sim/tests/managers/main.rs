@@ -5,6 +5,7 @@
 //! status is lost. A former leader changes nothing. After the faults have ended, everything that
 //! the users requested runs.
 
+mod bad_objects;
 mod orchestrator;
 mod worker;
 

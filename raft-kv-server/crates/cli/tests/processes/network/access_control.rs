@@ -292,7 +292,7 @@ fn certificates(
     let root = &recorded.root;
     let of = |own: &Credentials| own.identity().unwrap();
     let files =
-        |name: &str| raft_kv::certificates::read_credentials_in(&recorded.path(name)).unwrap();
+        |name: &str| raft_kv::certificates::read_credentials_in(recorded.path(name)).unwrap();
     let (member, tester, worker) = (recorded.credentials(0), files("tester"), files("worker"));
 
     let subject = |identity: Identity, name: &str| Subject {
@@ -481,7 +481,7 @@ fn ports_accept_only_tls_1_3_with_valid_certificates() {
 
     let out = recorded.path("gone").to_str().unwrap().to_owned();
     recorded.cli(0, &["cert", "issue", "gone", "--out", &out], false);
-    let removed = raft_kv::certificates::read_credentials_in(&recorded.path("gone")).unwrap();
+    let removed = raft_kv::certificates::read_credentials_in(recorded.path("gone")).unwrap();
     recorded.cli(0, &["node", "rm", "gone"], false);
 
     for member in [0, 1] {

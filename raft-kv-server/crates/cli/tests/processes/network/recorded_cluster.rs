@@ -169,7 +169,7 @@ impl RecordedCluster {
             self.secrets.add_key("a member's private key", &key);
         }
         for dir in ["tester", "worker"] {
-            let own = raft_kv::certificates::read_credentials_in(&self.path(dir)).unwrap();
+            let own = raft_kv::certificates::read_credentials_in(self.path(dir)).unwrap();
             self.secrets.add_key("a client's private key", &own.key);
         }
     }

@@ -449,7 +449,7 @@ async fn check_joins(at: &[String], token: &JoinToken) {
 /// Renewals, and requests for certificates of other nodes, by nodes that have a certificate.
 fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
     let at = vec![recorded.members[0].quic.addr.to_string()];
-    let tester = raft_kv::certificates::read_credentials_in(&recorded.path("tester")).unwrap();
+    let tester = raft_kv::certificates::read_credentials_in(recorded.path("tester")).unwrap();
     let was = tester.identity().unwrap();
 
     block_on(async {

@@ -1,21 +1,22 @@
-//! Lets a shutdown wait for the requests that are being served.
+//! Lets a shutdown wait for requests that are in progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Counts the requests with a single response that are being served.
-#[derive(Clone, Default)]
+/// Counts requests that have begun but not ended.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RequestsInProgress(Arc<AtomicUsize>);
 
 /// Counts as one of the [`RequestsInProgress`] until it is dropped.
-pub(super) struct InProgress(RequestsInProgress);
+#[derive(Debug)]
+pub(crate) struct InProgress(RequestsInProgress);
 
 impl RequestsInProgress {
     pub(crate) fn is_idle(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
-    pub(super) fn begin(&self) -> InProgress {
+    pub(crate) fn begin(&self) -> InProgress {
         self.0.fetch_add(1, Ordering::Relaxed);
         InProgress(self.clone())
     }

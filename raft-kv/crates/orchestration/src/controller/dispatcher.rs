@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use raft_kv_types::error::Error;
 use raft_kv_types::{RangeRequest, Revision};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::calls::{Call, Failure};
+use super::leader::Placements;
 use super::retry_queue::{Priority, RetryQueue};
 use super::status::Reporter;
 use super::{Controller, Leader, Next};
@@ -28,8 +30,16 @@ pub(super) struct Dispatcher<'a, S: KeyValueStore, C> {
     cache: &'a mut Cache<S, C>,
     reporter: &'a Reporter,
     queue: RetryQueue<C>,
-    /// The keys whose calls are running, each with the version of its object when the call began.
-    running: BTreeMap<String, Option<Revision>>,
+    running: BTreeMap<String, RunningCall>,
+    /// The number of workers that the running calls have taken.
+    placed: Arc<AtomicUsize>,
+}
+
+struct RunningCall {
+    /// The version of the key's object when the call began.
+    version: Option<Revision>,
+    /// Keeps the call's placements counted until the cache has its writes.
+    _placed: Arc<Placements>,
 }
 
 impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
@@ -41,7 +51,16 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
     ) -> Self {
         let orchestrator = controller.orchestrator.fenced(fence.clone());
         let queue = RetryQueue::new(orchestrator.clock().clone());
-        Self { controller, orchestrator, fence, cache, reporter, queue, running: BTreeMap::new() }
+        Self {
+            controller,
+            orchestrator,
+            fence,
+            cache,
+            reporter,
+            queue,
+            running: BTreeMap::new(),
+            placed: Arc::default(),
+        }
     }
 
     /// Sends calls to `start` and receives their results from `results`, until the fence is lost or
@@ -99,29 +118,32 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
 
     /// Fills the free places with the keys that are due.
     fn start_due_calls(&mut self, in_use: &BTreeSet<String>, start: &UnboundedSender<Call<S, C>>) {
-        let leader = Leader {
-            orchestrator: self.orchestrator.clone(),
-            fence: self.fence.clone(),
-            state: self.cache.state().clone(),
-            placed: Arc::default(),
-        };
-
         while self.running.len() < self.controller.concurrency
             && let Some(key) = self.queue.pop()
         {
-            self.running.insert(key.clone(), self.version_of(&key));
+            let placed = Arc::new(Placements::new(self.placed.clone()));
+            let version = self.version_of(&key);
+            self.running.insert(key.clone(), RunningCall { version, _placed: placed.clone() });
+
             if in_use.contains(&key) {
                 self.finish(key, Err(Failure::Blocked));
-            } else {
-                let _ = start.send(Call::new(leader.clone(), key, &self.controller.keys_in_use));
+                continue;
             }
+
+            let leader = Leader {
+                orchestrator: self.orchestrator.clone(),
+                fence: self.fence.clone(),
+                state: self.cache.state().clone(),
+                placed,
+            };
+            let _ = start.send(Call::new(leader, key, &self.controller.keys_in_use));
         }
         self.reporter.0.lock().queue_depth = self.queue.depth();
     }
 
     /// Schedules the next call for `key`, and reports a failure.
     fn finish(&mut self, key: String, result: Result<Next, Failure>) {
-        let version_before = self.running.remove(&key).flatten();
+        let version_before = self.running.remove(&key).and_then(|call| call.version);
         let version = self.version_of(&key);
 
         match result {

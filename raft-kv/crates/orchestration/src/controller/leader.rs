@@ -16,8 +16,32 @@ pub struct Leader<S, C> {
     pub(super) orchestrator: Orchestrator<S, C>,
     pub(super) fence: Fence,
     pub(super) state: Arc<CachedState>,
-    /// How many workers the calls with this state have taken.
-    pub(super) placed: Arc<AtomicUsize>,
+    pub(super) placed: Arc<Placements>,
+}
+
+/// Counts the workers that one call has taken. The state does not show their new tasks yet, so the
+/// calls that overlap with this call skip them.
+#[derive(Debug)]
+pub(super) struct Placements {
+    by_this_call: AtomicUsize,
+    by_running_calls: Arc<AtomicUsize>,
+}
+
+impl Placements {
+    pub fn new(by_running_calls: Arc<AtomicUsize>) -> Self {
+        Self { by_this_call: AtomicUsize::new(0), by_running_calls }
+    }
+
+    fn add(&self) {
+        self.by_this_call.fetch_add(1, Ordering::Relaxed);
+        self.by_running_calls.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Placements {
+    fn drop(&mut self) {
+        self.by_running_calls.fetch_sub(*self.by_this_call.get_mut(), Ordering::Relaxed);
+    }
 }
 
 impl<S, C> Leader<S, C> {
@@ -26,11 +50,11 @@ impl<S, C> Leader<S, C> {
         &self.state
     }
 
-    /// Like [`CachedState::least_loaded`], but continues after the workers that this call, and
-    /// any calls that began together with it, have already taken.
+    /// Like [`CachedState::least_loaded`], but continues after the workers that this call and
+    /// concurrent calls have already taken.
     pub fn placements(&self) -> impl Iterator<Item = NodeId> {
-        let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
-        rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
+        let taken = self.placed.by_running_calls.load(Ordering::Relaxed);
+        self.state.least_loaded().skip(taken).inspect(|_| self.placed.add())
     }
 
     /// Chooses a worker for a new task in each of a service's `slots`. This is like

@@ -285,6 +285,31 @@ async fn a_free_place_is_refilled_while_another_call_runs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overlapping_calls_choose_different_workers() {
+    let manager = Manager::new();
+    for id in [1, 2, 3].map(NodeId) {
+        manager.orchestrator.describe_worker(id, "".into(), "".into()).await.unwrap();
+        manager.orchestrator.set_worker_state(id, WorkerState::Ready).await.unwrap();
+    }
+    manager.start(async |leader, id| {
+        if leader.state().tasks_of(&id).is_empty() {
+            let worker = leader.placements().next().unwrap();
+            sleep(if id == "a" { 10 * SECOND } else { SECOND }).await;
+            leader.create_task(Task::new(id, 1, "").assigned(worker)).await?;
+        }
+        Ok(Next::Idle)
+    });
+
+    for id in ["a", "b", "c"] {
+        manager.create(id).await;
+        sleep(2 * SECOND).await;
+    }
+    sleep(MINUTE).await;
+    let cache = manager.orchestrator.cache().await.unwrap();
+    assert_eq!([1, 2, 3].map(|id| cache.state().load(NodeId(id))), [1; 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_write_of_a_dropped_call_is_not_made_twice() {
     let manager = Manager::new();
     manager.orchestrator.store().delay_watches(10 * SECOND);

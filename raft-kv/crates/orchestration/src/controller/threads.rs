@@ -41,17 +41,17 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             .build()
             .expect("a controller needs threads of its own");
 
-        let reconcile = Arc::new(reconcile);
-        let in_use = self.keys_in_use.clone();
-        let mut control = async move || {
-            tokio::select! {
-                biased;
-                () = running.closed() => {}
-                () = self.work(|call| on_own_thread(call, reconcile.clone())) => {}
-            }
-        };
         std::thread::spawn(move || {
-            runtime.block_on(control());
+            let (reconcile, in_use) = (Arc::new(reconcile), self.keys_in_use.clone());
+            runtime.block_on(async move {
+                tokio::select! {
+                    biased;
+                    () = running.closed() => {}
+                    () = self.work(|call| on_own_thread(call, reconcile.clone())) => {}
+                }
+            });
+
+            // A call that is still blocking may use the runtime's timers when it continues.
             runtime.block_on(in_use.wait_until_empty());
         });
         task

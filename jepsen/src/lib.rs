@@ -4,6 +4,7 @@
 //! Checkers need only a history and no cluster, so they are tested with histories that contain
 //! deliberate errors.
 
+pub mod alerts;
 mod background;
 pub mod clock;
 pub mod cluster;

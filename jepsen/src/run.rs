@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
+use crate::alerts::AlertObserver;
 use crate::checker::{self, Verdict};
 use crate::cluster::{Cluster, DedicatedResources, MemberDirectory, MemberProgram};
 use crate::history::Recorder;
@@ -111,9 +112,14 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
 
     let mut running = RunningClients::start(&state, &options.workloads, options.clients).await?;
     let progress = progress::report(&state.recorder);
-    let injection_result = inject_faults(options, &mut cluster, &state).await;
+    let observer = AlertObserver::start(&state);
+    let alert_verdict = async {
+        inject_faults(options, &mut cluster, &state).await?;
+        observer.finish(&cluster).await
+    };
+    let alert_verdict = alert_verdict.await;
     running.stop().await?;
-    injection_result?;
+    let alert_verdict = alert_verdict?;
 
     running.final_checks(RECOVERY_TIMEOUT).await?;
     let exited = cluster.exited();
@@ -126,6 +132,7 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let mut verdicts = checker::all(&history, options.canary);
     verdicts.push(coverage::check(&history, &plan(options)));
     verdicts.push(data_dirs::check(&cluster)?);
+    verdicts.push(alert_verdict);
     Ok(verdicts)
 }
 

@@ -35,7 +35,7 @@ pub const SUITES: &[Suite] = &[
         name: "crashes",
         about: "processes crash, are suspended, or lack resources",
         nodes: "3",
-        nemesis: "kill,kill-leader,kill-all,pause,pause-leader,pause-all,low-cpu,low-memory,file-limit",
+        nemesis: "kill,kill-leader,kill-all,pause,pause-leader,pause-all,long-quorum-loss,low-cpu,low-memory,file-limit",
         workload: "register,append,set,bank",
     },
     Suite {
@@ -65,7 +65,7 @@ pub const SUITES: &[Suite] = &[
         name: "operators",
         about: "members are added and removed, history is compacted, backups are taken and restored",
         nodes: "3",
-        nemesis: "move-leader,replace,replace-leader,replace-stopped,disk-lost,extra-member,compact,backup,needs-snapshot,quota,kill",
+        nemesis: "move-leader,replace,replace-leader,replace-stopped,disk-lost,extra-member,compact,backup,needs-snapshot,quota,long-alarm,kill",
         workload: "register,append,set,tasks",
     },
     Suite {

@@ -89,8 +89,8 @@ func pairItems(known, fresh []any) (partners map[int]int, unpaired []int) {
 		}
 	}
 	pairTheRest(func(from, to int) bool { return reflect.DeepEqual(known[from], fresh[to]) })
-	// If no item was added or removed, the items that differ are assumed to have been edited.
-	if len(known) == len(fresh) {
+	// If only one item differs, it has been edited.
+	if len(known) == len(fresh) && len(unpaired) == 1 {
 		pairTheRest(func(_, _ int) bool { return true })
 	}
 	return partners, unpaired

@@ -14,7 +14,7 @@ var errUnknownFields = errors.New("the change would lose a field that a newer ma
 	"upgrade this manager, or use `raft-kv state update`")
 
 var errAmbiguousItems = errors.New("this manager can't tell which items of a list should keep the " +
-	"values that it does not know; add or remove items in a separate change")
+	"values that it does not know; change one item at a time")
 
 // encodeSpec encodes spec, and keeps whatever a newer manager has stored: the fields that S lacks,
 // and the values that S reads only approximately and that the caller has left alone.

@@ -82,7 +82,7 @@ impl Json {
     }
 
     /// Returns a copy in which `change` has been applied to each item or field.
-    pub fn map_children(&self, change: impl Fn(&Self) -> Self) -> Self {
+    fn map_children(&self, change: impl Fn(&Self) -> Self) -> Self {
         match self {
             Self::Array(items) => Self::Array(items.iter().map(change).collect()),
             Self::Object(fields) => Self::Object(

@@ -16,6 +16,7 @@ mod sets;
 mod tests;
 mod unchanged_values;
 mod unknown_fields;
+mod unwritten_fields;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -23,12 +24,13 @@ use serde::de::DeserializeOwned;
 
 use crate::json::{Json, round_trip};
 use unchanged_values::with_stored_values;
-use unknown_fields::{add_unknown_fields, without_zeros};
+use unknown_fields::add_unknown_fields;
+use unwritten_fields::remove_read_fields;
 
 const UNREADABLE: &str = "its type writes JSON for this value but can't read it back, as happens \
                           with a float that is NaN or infinite; change the value or the type";
 const AMBIGUOUS: &str = "this manager can't tell which items of a list should keep the values that \
-                         it does not know; add or remove items in a separate change";
+                         it does not know; change one item at a time";
 
 /// Returns the spec to store for `value` in place of `stored_spec`.
 ///
@@ -66,8 +68,11 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
         None => (new.clone(), new.clone()),
     };
 
-    let mut merged = changed.clone();
-    if add_unknown_fields(&stored, &base, &mut merged) && reads_back(&merged) {
+    let merge = |stored: &Json| {
+        let mut merged = changed.clone();
+        (add_unknown_fields(stored, &base, &mut merged) && reads_back(&merged)).then_some(merged)
+    };
+    if let Some(merged) = merge(&stored) {
         let only_sets_are_reordered = || {
             merged.is_permutation_of(&stored)
                 && known.as_ref().is_some_and(|known| sets::are_equal::<K>(known, &new))
@@ -76,18 +81,13 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(
         return Ok(if is_unchanged { stored_spec.clone() } else { to_bytes(&merged) });
     }
 
-    // What seemed to be unknown may be an alias of a field, or a default that the type does not
-    // write. Serde can tell, except within tagged enums and flattened fields.
-    let mut ignored = Vec::new();
-    let mut parser = serde_json::Deserializer::from_slice(stored_spec);
-    let note_ignored = |path: serde_ignored::Path<'_>| ignored.push(path.to_string());
-    let is_decoded = serde_ignored::deserialize::<_, _, K>(&mut parser, note_ignored).is_ok();
-    let loses_only_zeros = add_unknown_fields(&without_zeros(&stored), &base, &mut changed.clone());
-    if is_decoded && ignored.is_empty() && loses_only_zeros && reads_back(&changed) {
-        return Ok(to_bytes(&changed));
+    // Some of the fields that seemed to be unknown may not be. Finding that out is slow.
+    let remainder = remove_read_fields::<K>(&stored, &base);
+    if let Some(merged) = merge(&remainder.stored) {
+        return Ok(to_bytes(&merged));
     }
 
-    let unknown = ignored.first().map_or("form".into(), |field| format!("field {field}"));
+    let unknown = remainder.first_unknown.map_or("form".into(), |path| format!("field {path}"));
     Err(format!(
         "this manager does not know the stored {unknown}, and can't preserve it; use a newer \
          manager, or `raft-kv state update`"

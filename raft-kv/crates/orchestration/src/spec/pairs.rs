@@ -1,5 +1,7 @@
 //! Finds out which items of two JSON arrays correspond to each other.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use crate::json::Json;
 
 /// The positions of corresponding items in two arrays, and of the items that have no partner.
@@ -10,22 +12,33 @@ pub(super) struct Pairs {
 }
 
 impl Pairs {
-    /// Pairs each item with at most one item of the other array for which `is_match` holds. An item
-    /// at the same position is preferred.
-    pub fn new(left: &[Json], right: &[Json], is_match: impl Fn(&Json, &Json) -> bool) -> Self {
-        let matches_in_place = |at: &usize| match (left.get(*at), right.get(*at)) {
-            (Some(left), Some(right)) => is_match(left, right),
-            _ => false,
-        };
-        let (in_place, moved): (Vec<_>, Vec<_>) = (0..left.len()).partition(matches_in_place);
+    /// Pairs items that are equal, apart from the order of any sets within them.
+    pub fn of_equal(left: &[Json], right: &[Json]) -> Self {
+        let sorted = |items: &[Json]| Vec::from_iter(items.iter().map(Json::sorted));
+        let (left, right) = (sorted(left), sorted(right));
+        let mut pairs = Self::in_place(&left, &right, Json::eq);
 
-        let mut pairs = Self {
-            matched: in_place.iter().map(|at| (*at, *at)).collect(),
-            only_left: Vec::new(),
-            only_right: (0..right.len()).filter(|at| in_place.binary_search(at).is_err()).collect(),
-        };
-        for from in moved {
-            match pairs.only_right.iter().position(|to| is_match(&left[from], &right[*to])) {
+        let mut unpaired = BTreeMap::<&Json, VecDeque<usize>>::new();
+        for at in pairs.only_right.drain(..) {
+            unpaired.entry(&right[at]).or_default().push_back(at);
+        }
+        for from in std::mem::take(&mut pairs.only_left) {
+            match unpaired.get_mut(&left[from]).and_then(VecDeque::pop_front) {
+                Some(to) => pairs.matched.push((from, to)),
+                None => pairs.only_left.push(from),
+            }
+        }
+
+        pairs.only_right.extend(unpaired.into_values().flatten());
+        pairs
+    }
+
+    /// Pairs each stored item with the item that the caller's type has made of it. The position
+    /// does not suffice, because a set can be written in any order.
+    pub fn of_decoded(stored: &[Json], known: &[Json]) -> Self {
+        let mut pairs = Self::in_place(stored, known, agree);
+        for from in std::mem::take(&mut pairs.only_left) {
+            match pairs.only_right.iter().position(|to| agree(&stored[from], &known[*to])) {
                 Some(found) => pairs.matched.push((from, pairs.only_right.remove(found))),
                 None => pairs.only_left.push(from),
             }
@@ -33,16 +46,19 @@ impl Pairs {
         pairs
     }
 
-    /// Pairs items that are equal, apart from the order of any sets within them.
-    pub fn of_equal(left: &[Json], right: &[Json]) -> Self {
-        let sorted = |items: &[Json]| Vec::from_iter(items.iter().map(Json::sorted));
-        Self::new(&sorted(left), &sorted(right), Json::eq)
-    }
+    /// Pairs the items at the same position for which `is_match` holds.
+    fn in_place(left: &[Json], right: &[Json], is_match: fn(&Json, &Json) -> bool) -> Self {
+        let is_paired = |at: usize| match (left.get(at), right.get(at)) {
+            (Some(left), Some(right)) => is_match(left, right),
+            _ => false,
+        };
+        let paired = Vec::from_iter((0..left.len().max(right.len())).map(is_paired));
 
-    /// Pairs each stored item with the item that the caller's type has made of it. The position
-    /// does not suffice, because a set can be written in any order.
-    pub fn of_decoded(stored: &[Json], known: &[Json]) -> Self {
-        Self::new(stored, known, agree)
+        Self {
+            matched: (0..left.len()).filter(|at| paired[*at]).map(|at| (at, at)).collect(),
+            only_left: (0..left.len()).filter(|at| !paired[*at]).collect(),
+            only_right: (0..right.len()).filter(|at| !paired[*at]).collect(),
+        }
     }
 
     /// Pairs the remaining items in their order, until one array has none left.

@@ -92,6 +92,40 @@ fn what_the_type_knows_can_be_removed() {
 }
 
 #[test]
+fn tagged_and_flattened_types_lose_no_unknown_field() {
+    #[derive(Serialize, Deserialize)]
+    struct Spec {
+        #[serde(flatten)]
+        base: Old,
+        #[serde(default)]
+        hooks: BTreeMap<String, Tagged>,
+    }
+    let save = |stored: &'static str, new: &str| {
+        let saved = encode(&serde_json::from_str::<Spec>(new).unwrap(), &stored.into());
+        saved.map(|json| String::from_utf8(json.into()).unwrap())
+    };
+
+    let with_alias = r#"{"former":1,"quota":0}"#;
+    assert_eq!(save(with_alias, r#"{"n":1}"#).unwrap(), r#"{"hooks":{},"n":1,"quota":0}"#);
+
+    let hooks = r#"{"n":1,"hooks":{"a":{"type":"Empty","x":1},"b":{"type":"Empty","x":2}}}"#;
+    let error = save(hooks, r#"{"n":1,"hooks":{"b":{"type":"Empty"}}}"#).unwrap_err();
+    assert!(error.contains("field hooks.a.x"), "{error}");
+
+    let items = r#"{"n":1,"list":[{"n":1,"public":false}]}"#;
+    save(items, r#"{"n":1,"list":[{"n":2}]}"#).unwrap_err();
+}
+
+#[test]
+fn an_item_with_an_alias_or_an_omitted_default_can_be_changed() {
+    check(
+        r#"{"n":1,"x":7,"list":[{"former":1,"map":{}}]}"#,
+        r#"{"n":1,"list":[{"n":2}]}"#,
+        Some(r#"{"n":1,"x":7,"list":[{"n":2}]}"#),
+    );
+}
+
+#[test]
 fn only_equal_json_is_not_written() {
     #[derive(Serialize, Deserialize)]
     struct New {

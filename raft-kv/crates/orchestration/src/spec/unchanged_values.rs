@@ -32,9 +32,9 @@ fn with_stored_items(stored: &[Json], known: &[Json], new: &[Json]) -> Option<Ve
     let approximated = decoded.only_right.clone();
     decoded.pair_the_rest();
 
-    // If no item was added or removed, the items that differ are assumed to have been edited.
+    // If only one item differs, it has been edited.
     let mut edits = Pairs::of_equal(known, new);
-    if known.len() == new.len() {
+    if edits.only_left.len() == 1 && edits.only_right.len() == 1 {
         edits.pair_the_rest();
     }
     let position_in_new = edits.partners();

@@ -71,14 +71,3 @@ fn has_unknown_fields(stored: &Json, known: &Json) -> bool {
     let mut completed = known.clone();
     !add_unknown_fields(stored, known, &mut completed) || completed != *known
 }
-
-/// Removes the fields that a type would probably omit as defaults.
-pub(super) fn without_zeros(json: &Json) -> Json {
-    const ZEROS: [&str; 6] = ["null", "false", "0", r#""""#, "[]", "{}"];
-
-    let mut json = json.clone();
-    if let Json::Object(fields) = &mut json {
-        fields.retain(|_, value| !ZEROS.contains(&value.to_string().as_str()));
-    }
-    json.map_children(without_zeros)
-}

@@ -46,8 +46,8 @@ type Controller struct {
 	// never is.
 	Concurrency int
 	// Timeout is the time limit of one call of Reconcile; 0 means 30 seconds. A call that exceeds it
-	// counts as an error and raises an alert at once. Its ID is retried only when no other ID is due,
-	// and not before the call has returned.
+	// counts as an error and raises an alert at once. Its ID is retried when no other ID is due, or
+	// after it has waited for 30 seconds, but never before the call has returned.
 	Timeout time.Duration
 
 	// Reconcile is called for all IDs when a term begins, and then for those that have changed, also

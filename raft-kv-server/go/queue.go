@@ -3,10 +3,14 @@ package raftkv
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"k8s.io/client-go/util/workqueue"
 )
+
+// maxPause is the longest backoff before an ID that has failed is due again.
+const maxPause = 30 * time.Second
 
 // queue has the IDs that a controller must reconcile, now or after a pause. It is the listener of
 // the cache.
@@ -23,7 +27,7 @@ type queue struct {
 }
 
 func newQueue(kind string) *queue {
-	pauses := workqueue.NewTypedItemExponentialFailureRateLimiter[string](100*time.Millisecond, 30*time.Second)
+	pauses := workqueue.NewTypedItemExponentialFailureRateLimiter[string](100*time.Millisecond, maxPause)
 	order := &dueIDs{}
 	due := workqueue.NewTypedWithConfig(workqueue.TypedQueueConfig[string]{Queue: order})
 	delayed := workqueue.NewTypedDelayingQueueWithConfig(workqueue.TypedDelayingQueueConfig[string]{Queue: due})
@@ -122,24 +126,36 @@ func (q *queue) workerChanged(itsTasks map[string]*Task) {
 }
 
 // dueIDs is the order of the work queue, which locks it: first in, first out, except that an ID whose
-// last call has stalled comes after all others.
+// last call has stalled comes after all others. To prevent starvation, one such ID is taken anyway
+// after maxPause without a stall.
 type dueIDs struct {
 	normal, last []string
 	stalled      sync.Map
+	// lastWaitsSince is the time since which only other IDs have had their turn.
+	lastWaitsSince atomic.Pointer[time.Time]
 }
 
 func (d *dueIDs) setStalled(id string, isStalled bool) {
 	if isStalled {
 		d.stalled.Store(id, true)
+		d.restartWait()
 	} else {
 		d.stalled.Delete(id)
 	}
+}
+
+func (d *dueIDs) restartWait() {
+	now := time.Now()
+	d.lastWaitsSince.Store(&now)
 }
 
 func (d *dueIDs) Len() int { return len(d.normal) + len(d.last) }
 
 func (d *dueIDs) Push(id string) {
 	if _, isStalled := d.stalled.Load(id); isStalled {
+		if len(d.last) == 0 {
+			d.restartWait()
+		}
 		d.last = append(d.last, id)
 	} else {
 		d.normal = append(d.normal, id)
@@ -155,10 +171,11 @@ func (d *dueIDs) Touch(id string) {
 }
 
 func (d *dueIDs) Pop() (id string) {
-	if len(d.normal) > 0 {
-		id, d.normal = d.normal[0], d.normal[1:]
-	} else {
+	if len(d.last) > 0 && (len(d.normal) == 0 || time.Since(*d.lastWaitsSince.Load()) >= maxPause) {
+		d.restartWait()
 		id, d.last = d.last[0], d.last[1:]
+	} else {
+		id, d.normal = d.normal[0], d.normal[1:]
 	}
 	return id
 }

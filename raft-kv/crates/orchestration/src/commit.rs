@@ -119,7 +119,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         };
 
         if let Some(pending) = pending {
-            pending.finish(result.as_ref().is_ok_and(|(_, response)| response.succeeded));
+            let committed = result.as_ref().ok().filter(|(_, response)| response.succeeded);
+            pending.finish(committed.map(|(header, _)| header.revision));
         }
         self.commits.return_key(key);
         result

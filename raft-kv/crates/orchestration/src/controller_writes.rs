@@ -1,5 +1,7 @@
-//! What a controller must remember about its own writes: which object statuses it has written, and
-//! which writes may still commit although nobody is waiting for them any more.
+//! What a controller must remember about its own writes: which revisions and object statuses it has
+//! written, and which writes may still commit although nobody is waiting for them any more.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,6 +19,8 @@ pub struct ControllerWrites {
     /// The keys and values of the statuses that the cache has not received yet. They are recorded
     /// before they are sent, because the watch can be faster than the response.
     statuses: Mutex<Vec<(Bytes, Bytes)>>,
+    /// The revisions of the recent commits.
+    revisions: Mutex<BTreeSet<Revision>>,
     /// The writes whose outcome was unknown when their call ended or was dropped.
     unsettled: Mutex<Vec<(IdempotencyKey, Effects)>>,
 }
@@ -60,6 +64,17 @@ impl ControllerWrites {
         self.statuses.lock().clear();
     }
 
+    /// Whether the controller itself has committed this recent `revision`.
+    pub fn has_committed(&self, revision: Revision) -> bool {
+        self.revisions.lock().contains(&revision)
+    }
+
+    /// Forgets the commits before `revision`.
+    pub fn forget_commits_before(&self, revision: Revision) {
+        let mut revisions = self.revisions.lock();
+        *revisions = revisions.split_off(&revision);
+    }
+
     /// Makes sure that each unsettled write has either committed or never will. The committed writes
     /// are recorded in `commits`, so that the cache waits for them. Cancel safe.
     pub async fn settle(
@@ -76,6 +91,7 @@ impl ControllerWrites {
             // request uses up the key, and the write will be ignored if it still arrives.
             match store.txn_once(key, failing_write()).await {
                 Ok((header, response)) if response.succeeded => {
+                    self.revisions.lock().insert(header.revision);
                     if effects.changes_reserved_keys {
                         commits.changed_reserved_keys(header.revision);
                     }
@@ -95,10 +111,11 @@ impl ControllerWrites {
 }
 
 impl PendingWrite<'_> {
-    /// Records the known outcome of the write.
-    pub fn finish(mut self, is_committed: bool) {
+    /// Records the known outcome of the write: its revision, or `None` if it was not committed.
+    pub fn finish(mut self, committed: Option<Revision>) {
+        self.writes.revisions.lock().extend(committed);
         if let Some(effects) = self.effects.take()
-            && !is_committed
+            && committed.is_none()
         {
             self.writes.forget(&effects);
         }

@@ -36,6 +36,8 @@ pub(super) struct Dispatcher<'a, S: KeyValueStore, C> {
 }
 
 struct RunningCall {
+    /// The revision of the state with which the call began.
+    snapshot: Revision,
     /// The version of the key's object when the call began.
     version: Option<Revision>,
     /// Keeps the call's placements counted until the cache has its writes.
@@ -86,9 +88,8 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
             // This order matters. A call whose key is no longer in use can't begin another write, so
             // all its writes are settled here, and then reach the cache.
             let in_use = self.controller.keys_in_use.current();
-            if let Some(writes) = &self.orchestrator.controller_writes {
-                writes.settle(self.orchestrator.store(), &self.orchestrator.commits).await?;
-            }
+            let Controller { writes, orchestrator, .. } = self.controller;
+            writes.settle(orchestrator.store(), &orchestrator.commits).await?;
             let changed = self.cache.catch_up().await?;
 
             for (key, result) in ended.drain(..) {
@@ -96,6 +97,9 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
             }
             self.enqueue(changed);
             self.start_due_calls(&in_use, &start);
+
+            let oldest_snapshot = self.running.values().map(|call| call.snapshot).min();
+            writes.forget_commits_before(oldest_snapshot.unwrap_or(Revision::MAX));
 
             tokio::select! {
                 biased;
@@ -122,8 +126,9 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
             && let Some(key) = self.queue.pop()
         {
             let placed = Arc::new(Placements::new(self.placed.clone()));
-            let version = self.version_of(&key);
-            self.running.insert(key.clone(), RunningCall { version, _placed: placed.clone() });
+            let (snapshot, version) = (self.cache.state().revision(), self.version_of(&key));
+            self.running
+                .insert(key.clone(), RunningCall { snapshot, version, _placed: placed.clone() });
 
             if in_use.contains(&key) {
                 self.finish(key, Err(Failure::Blocked));
@@ -156,8 +161,8 @@ impl<'a, S: KeyValueStore, C: Clock> Dispatcher<'a, S, C> {
             }
             Err(failure) => {
                 // If the call itself has written the object, that must not end its backoff.
-                let last_commit = self.orchestrator.commits.last_revision();
-                let written = version.filter(|version| *version <= last_commit);
+                let written =
+                    version.filter(|version| self.controller.writes.has_committed(*version));
                 self.fail(&key, written.or(version_before), &failure);
             }
         }

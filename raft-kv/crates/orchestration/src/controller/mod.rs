@@ -23,6 +23,7 @@ pub use retry_queue::Next;
 pub use status::ControllerStatus;
 use tokio::sync::watch;
 
+use crate::controller_writes::ControllerWrites;
 use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
 use crate::{Index, Kind, Orchestrator};
@@ -39,7 +40,7 @@ use crate::{Index, Kind, Orchestrator};
 /// - Errors and panics are logged, and the key is retried after 100 ms. The pause doubles up to 30
 ///   s, and only a new version of the key's object ends it early.
 /// - A call that [takes too long](Self::stalled_after) is dropped, and counts as an error. Its key is
-///   retried only when no other key is due.
+///   retried when no other key is due, or after it has waited for 30 seconds.
 /// - The statuses that the function writes for objects do not trigger another call.
 ///
 /// ```no_run
@@ -71,6 +72,8 @@ pub struct Controller<S, C> {
     concurrency: usize,
     stall_timeout: Duration,
     keys_in_use: KeysInUse,
+    /// The same as the orchestrator's.
+    writes: Arc<ControllerWrites>,
     status: Arc<Mutex<ControllerStatus>>,
 }
 
@@ -82,9 +85,10 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         orchestrator: Orchestrator<S, C>,
         leadership: watch::Receiver<Leadership>,
     ) -> Self {
+        let writes = Arc::new(ControllerWrites::default());
         Self {
             name: name.into(),
-            orchestrator: Orchestrator { controller_writes: Some(Arc::default()), ..orchestrator },
+            orchestrator: Orchestrator { controller_writes: Some(writes.clone()), ..orchestrator },
             leadership,
             kinds: BTreeMap::new(),
             follows_tasks: false,
@@ -92,6 +96,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             concurrency: 1,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             keys_in_use: KeysInUse::default(),
+            writes,
             status: Arc::new(Mutex::new(ControllerStatus {
                 name: name.into(),
                 ..ControllerStatus::default()

@@ -32,7 +32,8 @@ pub enum Next {
 pub enum Priority {
     Normal,
     /// Behind all other keys, including those that become due later. This is for a key whose call
-    /// would probably hold up the others again.
+    /// would probably hold up the others again. To prevent starvation, one such key is taken anyway
+    /// after [`MAX_RECONCILE_PAUSE`] without a stall.
     Last,
 }
 
@@ -60,6 +61,8 @@ pub struct RetryQueue<C> {
     queued: BTreeSet<String>,
     /// The due keys with [`Priority::Last`].
     last: VecDeque<String>,
+    /// The uptime since which only other keys have had their turn.
+    last_waits_since: Duration,
     /// The keys that have been popped, but not yet released.
     taken: BTreeMap<String, DeferredChanges>,
     /// Each timer yields its key when the key is due. Unlike deadlines, timers do not depend on the
@@ -81,6 +84,7 @@ impl<C: Clock> RetryQueue<C> {
             order: VecDeque::new(),
             queued: BTreeSet::new(),
             last: VecDeque::new(),
+            last_waits_since: Duration::ZERO,
             taken: BTreeMap::new(),
             timers: FuturesUnordered::new(),
             timer_of: BTreeMap::new(),
@@ -149,7 +153,16 @@ impl<C: Clock> RetryQueue<C> {
             self.end_pause(timer);
         }
 
-        let key = self.order.pop_front().or_else(|| self.last.pop_front())?;
+        let now = self.clock.uptime();
+        let is_turn_of_last =
+            self.order.is_empty() || now >= self.last_waits_since + MAX_RECONCILE_PAUSE;
+        let key = if is_turn_of_last && !self.last.is_empty() {
+            self.last_waits_since = now;
+            self.last.pop_front()?
+        } else {
+            self.order.pop_front()?
+        };
+
         self.queued.remove(&key);
         self.settled.remove(&key);
         self.taken.insert(key.clone(), DeferredChanges::default());
@@ -178,6 +191,9 @@ impl<C: Clock> RetryQueue<C> {
         let Ok(key) = timer else { return };
         if self.failures.get(&key).is_some_and(|failing| failing.priority == Priority::Last) {
             self.timer_of.remove(&key);
+            if self.last.is_empty() {
+                self.last_waits_since = self.clock.uptime();
+            }
             self.last.push_back(key);
         } else {
             self.extend([key]);
@@ -199,6 +215,10 @@ impl<C: Clock> RetryQueue<C> {
 
     /// Returns how often the key has failed in a row.
     pub fn failed(&mut self, key: &str, version: Option<Revision>, priority: Priority) -> u32 {
+        if priority == Priority::Last {
+            self.last_waits_since = self.clock.uptime();
+        }
+
         let failing = self.failures.entry(key.to_owned()).or_insert_with(|| FailingKey {
             count: 0,
             version,

@@ -256,6 +256,41 @@ async fn calls_that_hang_are_reported_at_once_and_retried_after_all_others() {
     assert_eq!(manager.keys().await, ["a", "b", "c", "a", "b"]);
 }
 
+/// Returns the times of the calls for a key whose first call hangs, while other keys are always due.
+async fn retries_in_a_busy_controller(is_changed_during_call: bool) -> Vec<u64> {
+    let manager = Manager::new();
+    for id in ["a", "b", "c", "d"] {
+        manager.create(id).await;
+    }
+    let began = Instant::now();
+    manager.start(move |leader, id| async move {
+        if id == "a" && began.elapsed() < SECOND {
+            std::future::pending::<()>().await;
+        }
+        sleep(SECOND).await;
+        let status = format!("{:?}", Instant::now());
+        leader.set_status(&ObjectKey::new("service", &id), status.into()).await?;
+        Ok(if id == "a" { Next::Idle } else { Next::After(Duration::ZERO) })
+    });
+
+    sleep(SECOND).await;
+    if is_changed_during_call {
+        manager.orchestrator.save("a", &Service::default()).await.unwrap();
+    }
+    sleep(2 * MINUTE).await;
+
+    let calls = manager.calls.lock();
+    calls.iter().filter(|(key, _)| key == "a").map(|(_, at)| (*at - began).as_secs()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_controller_retries_a_stalled_key_eventually_or_when_it_has_changed() {
+    let unchanged = retries_in_a_busy_controller(false).await;
+    assert!(matches!(unchanged[..], [0, 60..=62]), "{unchanged:?}");
+    let changed = retries_in_a_busy_controller(true).await;
+    assert!(matches!(changed[..], [0, 30..=32]), "{changed:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_free_place_is_refilled_while_another_call_runs() {
     let manager = Manager::new();
@@ -416,4 +451,33 @@ async fn a_call_that_blocks_its_thread_holds_up_no_other_key() {
     while !status().unwrap().failing.is_empty() {
         sleep(SECOND / 100).await;
     }
+}
+
+#[tokio::test]
+async fn a_call_times_out_even_if_its_tasks_block_the_runtime() {
+    let manager = Manager::new();
+    manager.create("a").await;
+    let gate = Arc::new(tokio::sync::RwLock::new(()));
+    let _closed = gate.clone().write_owned().await;
+
+    let controller = manager.controller().stalled_after(SECOND / 2);
+    let status = controller.observer();
+    controller.spawn(move |_, _| {
+        // There are more of these tasks than threads.
+        for gate in std::iter::repeat_n(gate.clone(), 1000) {
+            tokio::spawn(async move {
+                while gate.try_read().is_err() {
+                    std::thread::sleep(SECOND / 100);
+                }
+            });
+        }
+        std::future::pending::<Result<Next, Error>>()
+    });
+
+    let is_reported = async {
+        while status().unwrap().failing.is_empty() {
+            sleep(SECOND / 100).await;
+        }
+    };
+    tokio::time::timeout(MINUTE, is_reported).await.unwrap();
 }

@@ -13,6 +13,9 @@ use super::calls::Call;
 use super::{Controller, Leader, Next};
 use crate::store::{Clock, KeyValueStore};
 
+/// The number of threads for the tasks that calls spawn, such as the connections of an HTTP client.
+const TASK_THREADS: usize = 2;
+
 impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     /// Runs the controller until the member stops, or the returned task is aborted.
     ///
@@ -33,34 +36,40 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         let task = tokio::spawn(async move { drop(ended.await) });
 
         // The caller's runtime can't be used, because it may shut down at any time, and its timers
-        // then panic in all threads that it does not own.
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("controller")
-            .enable_all()
-            .build()
-            .expect("a controller needs threads of its own");
+        // then panic in all threads that it does not own. The calls need a second runtime, because
+        // the tasks that they spawn could otherwise block the timers that limit them.
+        let build = |builder: &mut Builder| {
+            let runtime = builder.thread_name("controller").enable_all().build();
+            runtime.expect("a controller needs threads of its own")
+        };
+        let control = build(&mut Builder::new_current_thread());
+        let calls = build(Builder::new_multi_thread().worker_threads(TASK_THREADS));
 
         std::thread::spawn(move || {
             let (reconcile, in_use) = (Arc::new(reconcile), self.keys_in_use.clone());
-            runtime.block_on(async move {
+            let pool = calls.handle();
+            control.block_on(async move {
                 tokio::select! {
                     biased;
                     () = running.closed() => {}
-                    () = self.work(|call| on_own_thread(call, reconcile.clone())) => {}
+                    () = self.work(|call| on_own_thread(pool, call, reconcile.clone())) => {}
                 }
             });
 
-            // A call that is still blocking may use the runtime's timers when it continues.
-            runtime.block_on(in_use.wait_until_empty());
+            // A call that is still blocking may use its runtime's timers when it continues.
+            control.block_on(in_use.wait_until_empty());
         });
         task
     }
 }
 
-/// Runs a call on a thread of the current runtime's pool. If the returned future is dropped, the call
+/// Runs a call on a thread of the runtime `pool`. If the returned future is dropped, the call
 /// is dropped too, as soon as it stops blocking.
-async fn on_own_thread<S, C, F, Fut, E>(call: Call<S, C>, reconcile: Arc<F>) -> Result<Next, String>
+async fn on_own_thread<S, C, F, Fut, E>(
+    pool: &Handle,
+    call: Call<S, C>,
+    reconcile: Arc<F>,
+) -> Result<Next, String>
 where
     S: KeyValueStore,
     C: Clock,
@@ -78,6 +87,6 @@ where
         let _ = sender.send(result);
     };
 
-    tokio::task::spawn_blocking(|| Handle::current().block_on(run()));
+    pool.spawn_blocking(|| Handle::current().block_on(run()));
     result.await.unwrap_or_else(|_| Err("the call's thread has panicked".into()))
 }

@@ -59,7 +59,7 @@ pub(super) fn blocked_runtimes(
 /// Describes a follower that has not responded recently. Raft periodically forgets which followers
 /// have responded, so only the alert's waiting time shows that a follower is really down.
 fn silence(follower: &Follower) -> Option<String> {
-    let text = "does not respond to the leader; start it, or check the network between the members";
+    let text = "does not respond to the leader; start it, or check its disk and its network";
     (!follower.active).then(|| text.to_owned())
 }
 

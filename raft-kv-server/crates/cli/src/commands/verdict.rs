@@ -23,7 +23,7 @@ pub enum Health {
     Healthy,
     /// The cluster has a leader, but something needs attention.
     Degraded,
-    /// The contacted member knows of no leader, or its writes make no progress.
+    /// The contacted member has no leader or no quorum, or its writes make no progress.
     Unavailable,
 }
 
@@ -48,9 +48,13 @@ impl Verdict {
     ) -> Self {
         // Each problem is listed with the cause of the alert that would repeat it.
         let mut seen = Vec::new();
-        if info.leader.is_none() {
-            let text = format!("{} knows no leader, so writes fail", info.name);
-            seen.push((AlertKind::NoLeader, text));
+        // A leader that has just lost its quorum does not know that yet, but the member list then
+        // can't be read linearizably.
+        let is_without_quorum = info.leader.is_none() || status.stale;
+        if is_without_quorum {
+            let problem =
+                if info.leader.is_none() { "knows no leader" } else { "reaches no quorum in time" };
+            seen.push((AlertKind::NoLeader, format!("{} {problem}, so writes fail", info.name)));
         }
         seen.extend(write_problem(status.leader_info().unwrap_or(info)));
 
@@ -67,11 +71,12 @@ impl Verdict {
         problems.extend(unmentioned.into_iter().map(|kind| describe(kind, alerts, members)));
         problems.extend(other_problems);
 
-        let health = match info.leader {
-            None => Health::Unavailable,
-            Some(_) if are_writes_stalled(info, alerts) => Health::Unavailable,
-            Some(_) if problems.is_empty() => Health::Healthy,
-            Some(_) => Health::Degraded,
+        let health = if is_without_quorum || are_writes_stalled(info, alerts) {
+            Health::Unavailable
+        } else if problems.is_empty() {
+            Health::Healthy
+        } else {
+            Health::Degraded
         };
 
         let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
@@ -161,6 +166,16 @@ mod tests {
     fn leader() -> Info {
         let followers = vec![Follower { member: NodeId(2), active: true, ..Follower::default() }];
         Info { leader: Some(NodeId(1)), followers, ..follower() }
+    }
+
+    #[test]
+    fn a_leader_that_cannot_confirm_the_member_list_is_unavailable() {
+        let status = MembersStatus { stale: true, ..MembersStatus::default() };
+        let verdict = Verdict::new(&leader(), (&[], &status), &[], Vec::new());
+        assert_eq!(
+            verdict.to_string(),
+            "unavailable: one reaches no quorum in time, so writes fail"
+        );
     }
 
     #[test]

@@ -134,7 +134,7 @@ impl<'a> Fleet<'a> {
     }
 
     async fn store(&self, manager: usize) -> Result<Orchestrator<Client, SystemClock>> {
-        let (credentials, addr) = credentials_of(&self.dir.join(format!("manager{manager}")))?;
+        let (credentials, addr) = credentials_of(self.dir.join(format!("manager{manager}")))?;
         Ok(Orchestrator::new(Client::connect(&[addr], credentials).await?, SystemClock))
     }
 
@@ -202,7 +202,7 @@ impl<'a> Fleet<'a> {
         names: impl Iterator<Item = String>,
         replicas: u64,
     ) -> Result {
-        let (credentials, _) = credentials_of(&self.dir.join(format!("manager{manager}")))?;
+        let (credentials, _) = credentials_of(self.dir.join(format!("manager{manager}")))?;
         let state =
             StateServiceClient::new(channel(&self.addresses[manager][1], &credentials).await?);
 

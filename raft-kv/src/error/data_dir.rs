@@ -12,7 +12,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 /// use raft_kv::DataDirError;
 /// use raft_kv::repair::check_data_dir;
 ///
-/// match check_data_dir("data/manager-1".as_ref(), None) {
+/// match check_data_dir("data/manager-1", None) {
 ///     Ok(report) => println!("found {} problems", report.problems.len()),
 ///     Err(DataDirError::InUse { .. }) => eprintln!("stop the manager first"),
 ///     Err(error) => eprintln!("{error}"),

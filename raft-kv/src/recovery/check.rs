@@ -80,7 +80,7 @@ impl CheckReport {
 ///
 /// ```no_run
 /// # fn example() -> Result<(), raft_kv::DataDirError> {
-/// let report = raft_kv::repair::check_data_dir("data/manager-1".as_ref(), None)?;
+/// let report = raft_kv::repair::check_data_dir("data/manager-1", None)?;
 /// for problem in &report.problems {
 ///     println!("{problem}");
 /// }

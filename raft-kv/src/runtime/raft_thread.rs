@@ -16,7 +16,7 @@ use raft_kv_engine::engine::{Engine, EngineInput, EngineOutput};
 use raft_kv_engine::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_types::error::{Error, NotDone, StorageFailure, Unknown};
-use raft_kv_types::{Index, Leadership, Member, NodeId, StaleDirectory};
+use raft_kv_types::{Index, Leadership, Member, NodeId, RaftRole, StaleDirectory};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant as TimerInstant, sleep_until};
@@ -393,6 +393,16 @@ impl RaftThread {
         if !clean {
             tracing::error!(%error, "the node has stopped");
         }
+
+        // A manager must not go on believing that it leads.
+        self.leadership.send_if_modified(|last| {
+            let was_leader = last.role == RaftRole::Leader;
+            if was_leader {
+                *last =
+                    Leadership { role: RaftRole::Follower, leader: None, ready: false, ..*last };
+            }
+            was_leader
+        });
 
         self.ended.send_replace(Some(error));
         for (_, callers) in self.callers.drain() {

@@ -58,7 +58,9 @@ async fn requests_after_a_shutdown_fail_permanently() {
     let client = node.client();
     // An open watch keeps parts of the member in memory.
     let _watch = client.watch_prefix("k").await.unwrap();
+    let leadership = node.leadership();
     node.shutdown().await.unwrap();
+    assert!(!leadership.borrow().ready);
 
     let error = client.put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Stopped(_)) && !error.is_transient(), "{error:?}");

@@ -28,6 +28,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
 
+    // An open watch would delay the shutdown by two seconds.
+    drop(watch);
     // Moves the leadership to another member first, so that no write fails.
     node.shutdown().await?;
     Ok(())

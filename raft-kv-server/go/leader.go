@@ -226,6 +226,11 @@ func (l *Leader) write(ctx context.Context, send func(context.Context) error) er
 		return &Error{Outcome: ErrNotDone, cause: err}
 	}
 
+	if l.ctx.Err() != nil {
+		// The term has already ended, so the fence decides, and an unknown outcome no longer matters.
+		return send(ctx)
+	}
+
 	// Cancelling a write would leave its outcome unknown, so a call that times out would end the term.
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()

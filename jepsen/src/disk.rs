@@ -153,6 +153,8 @@ impl Disk {
         let emptied = fs::File::options().write(true).truncate(true).open(&filler);
         emptied
             .and_then(|_| fs::remove_file(&filler))
+            // Without a sync, a power cut could bring the file back.
+            .and_then(|()| fs::File::open(&self.mount)?.sync_all())
             .map_err(|error| format!("{}: {error}", filler.display()))
     }
 

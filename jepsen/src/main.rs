@@ -9,6 +9,7 @@ use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use raft_kv_jepsen::checker::{self, Verdict};
 use raft_kv_jepsen::fleet_programs::{FleetProgram, GoPrograms};
+use raft_kv_jepsen::memory::floods;
 use raft_kv_jepsen::run::{Machines, Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
@@ -38,6 +39,10 @@ struct Args {
     /// A named test suite: sets the members, machines, seconds, faults and workloads
     #[arg(long, value_name = "NAME")]
     suite: Option<String>,
+    /// With --suite floods: send only the calls whose names contain one of these texts, separated by
+    /// commas
+    #[arg(long, value_name = "TEXT", value_delimiter = ',', requires = "suite")]
+    calls: Vec<String>,
     /// Run nothing; list the test suites
     #[arg(long)]
     list_suites: bool,
@@ -111,6 +116,7 @@ fn run_command_line() -> Result<bool, String> {
             println!("{suite}");
         }
         println!("{:12} {}", memory::NAME, memory::ABOUT);
+        println!("{:12} {}", floods::NAME, floods::ABOUT);
         println!("{:12} {}", small_disks::NAME, small_disks::ABOUT);
         return Ok(true);
     }
@@ -131,6 +137,11 @@ fn run_command_line() -> Result<bool, String> {
     if args.suite.as_deref() == Some(memory::NAME) {
         let binary = args.bin.unwrap_or_default();
         let result = runtime().block_on(until_signal(memory::run(&binary, &dir)));
+        return Ok(conclude(&result, &dir, args.dir.is_some()));
+    }
+    if args.suite.as_deref() == Some(floods::NAME) {
+        let binary = args.bin.unwrap_or_default();
+        let result = runtime().block_on(until_signal(floods::run(&binary, &dir, &args.calls)));
         return Ok(conclude(&result, &dir, args.dir.is_some()));
     }
     if args.suite.as_deref() == Some(small_disks::NAME) {

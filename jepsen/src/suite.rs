@@ -2,10 +2,12 @@
 //! `cargo xtask test --all` runs every suite once; `cargo xtask soak` repeats them with new seeds.
 //! To add a fault or workload to both, add its name here.
 
+use crate::memory::floods;
 use crate::{memory, small_disks};
 
-/// The suites that follow their own script, and therefore have no options other than the seed.
-const SCRIPTED: [&str; 2] = [memory::NAME, small_disks::NAME];
+/// The suites that follow their own script, and therefore ignore the options for faults and
+/// workloads.
+const SCRIPTED: [&str; 3] = [memory::NAME, floods::NAME, small_disks::NAME];
 
 /// A named test suite. Its fields are values of command line options.
 #[derive(Clone, Copy, Debug)]

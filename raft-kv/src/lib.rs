@@ -430,6 +430,7 @@ pub mod serving {
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::orchestration::leader_tasks::start_worker_monitor;
+    pub use crate::runtime::request_permit::RequestPermit;
     pub use crate::runtime::stages::{Stage, StageRecorder};
     pub use crate::service::access::token_uses::TokenInUse;
     pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};

@@ -100,6 +100,9 @@ const CI: &[Step] = &[
             &["--workload=fleet", "--seconds=1", "--nemesis=pause,kill-all"],
         )
     }),
+    Step("floods of a few calls", &[], |run| {
+        run.against_shipped("jepsen", &["--suite=floods", "--calls=EnrollNode,KV/Put"])
+    }),
     Step(
         "slow tests, and tests that need tools or root",
         &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE],
@@ -177,7 +180,7 @@ const ALL: &[Step] = &[
         |run| passed(package::check(run.workspace)),
     ),
     Step("every jepsen suite", setup::SUITES, |run| {
-        // The suites `memory` and `small-disks` need an optimized binary.
+        // The suites `memory`, `floods` and `small-disks` need an optimized binary.
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
         passed(Suites::build(run.workspace, run.tier, server)?.run_all())
     }),

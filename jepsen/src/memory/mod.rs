@@ -6,6 +6,7 @@
 //! Unlike the other suites, it records no history, which would be larger than the data.
 
 mod crowd;
+pub mod floods;
 mod mirror;
 mod objects;
 mod requests;

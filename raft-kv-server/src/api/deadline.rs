@@ -165,8 +165,7 @@ impl ReadTimer {
     /// Whether the timeout has expired. It restarts if this member itself has held the connection
     /// back in the meantime.
     fn is_over(&mut self) -> bool {
-        let was_paused =
-            || Connection::current().paused_at.lock().is_some_and(|at| at.elapsed() < self.within);
+        let was_paused = || Connection::current().was_paused_within(self.within);
         self.over.take_if(|over| over.is_elapsed() && was_paused());
         self.over.as_ref().is_some_and(|over| over.is_elapsed())
     }

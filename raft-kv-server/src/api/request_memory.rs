@@ -1,7 +1,8 @@
-//! Accounts for the memory of requests in progress. Until its response is sent, a request is
-//! charged a fixed amount, plus any large headers, the part of its body that has arrived, and the
-//! items in its lists. Each caller has a share of the budget, so requests that one client never
-//! finishes leave enough memory for other clients.
+//! Accounts for the memory of requests in progress. A request is charged a fixed amount, plus any
+//! large headers, the part of its body that has arrived, and the items in its lists. The charge
+//! lasts until the response is sent and all work that holds its [`RequestPermit`] has finished. Each
+//! caller has a share of the budget, so requests that one client never finishes leave enough memory
+//! for other clients.
 //!
 //! Once half of a share is used, the caller's connections take turns, so that at least some bodies
 //! are completed. The other connections are not read, which slows down their senders. This is
@@ -11,10 +12,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
@@ -24,14 +26,14 @@ use raft_kv::limits::{
     MAX_ITEM_PARTS, MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES,
     REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES,
 };
-use raft_kv::serving::{BudgetShare, FairBudget, FairQueue};
+use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, RequestPermit};
 use raft_kv::{NodeId, Role};
 use raft_kv_grpc::json::count_values;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::timeout;
 use tonic::Status;
 
-use crate::api::connection::{BodyTurn, Connection};
+use crate::api::connection::{BodyTurn, Connection, Pause};
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::list_items::ItemCounter;
 use crate::api::status::text;
@@ -40,8 +42,6 @@ use crate::telemetry::metrics::Rpc;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// How often a waiting body checks for room.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The memory that a header needs besides its name and its value, in bytes.
 const HEADER_BYTES: usize = 128;
 /// The part of [`OPEN_REQUEST_BYTES`] that is for headers.
@@ -95,17 +95,38 @@ struct HeldMemory {
     /// Whether the body is a stream of messages. It never waits, because it would keep its turn.
     is_stream: bool,
     turn: Option<Arc<BodyTurn>>,
+    /// Dropping this wakes the waiting bodies, so it must be declared after `share`.
     _complete: Option<BudgetShare<NodeId>>,
 }
 
-/// Whether there is memory for more of a body.
-enum Room {
-    Taken,
-    /// Another connection has the turn.
-    NoTurn,
-    /// Complete requests will soon return some memory.
-    Soon,
-    None,
+impl HeldMemory {
+    /// The charge for the request once `bytes` more bytes of its body have arrived.
+    fn charge_with(&self, bytes: usize) -> usize {
+        self.headers + OPEN_REQUEST_BYTES.max(self.body + bytes)
+    }
+
+    /// Takes the memory for `bytes` more bytes of the body, if the request may have it now.
+    fn try_grow(&mut self, bytes: usize) -> bool {
+        let charge = self.charge_with(bytes);
+        let fits = if self.is_stream {
+            self.share.resize(charge)
+        } else if self.needs_turn(bytes) {
+            self.share.resize_within_half(charge)
+        } else {
+            // Leave an eighth of the free memory for new requests.
+            self.share.resize_within(charge, |free| free - free / 8)
+        };
+
+        if fits {
+            self.body += bytes;
+        }
+        fits
+    }
+
+    /// Whether the body needs a turn before it can grow by `bytes` beyond half of the share.
+    fn needs_turn(&self, bytes: usize) -> bool {
+        self.turn.is_none() && self.charge_with(bytes) > SMALL_REQUEST_BYTES
+    }
 }
 
 fn exhausted() -> Status {
@@ -152,6 +173,11 @@ impl RequestMemory {
         }))))
     }
 
+    /// Returns a permit that keeps this memory.
+    pub fn permit(&self) -> RequestPermit {
+        RequestPermit::new(self.0.clone())
+    }
+
     /// Also takes the memory for its headers.
     ///
     /// # Errors
@@ -196,8 +222,7 @@ impl RequestMemory {
     /// asked for yet. Returns `None` if the caller would then hold more than half of its share.
     pub(crate) fn reserve_unread(&self, bytes: usize) -> Option<BudgetShare<NodeId>> {
         let held = self.0.lock();
-        let mut share = held.budget.memory.try_take(held.caller, 0)?;
-        share.resize_within(bytes, |free| free / 3).then_some(share)
+        held.budget.memory.try_take_within_half(held.caller, bytes)
     }
 
     /// The charge for this many list items, in bytes.
@@ -205,38 +230,39 @@ impl RequestMemory {
         items.saturating_mul(REQUEST_ITEM_BYTES).min(self.0.lock().budget.max_item_bytes)
     }
 
-    /// Tries to take the memory for `bytes` more bytes of the body.
-    fn arrived(&self, bytes: usize) -> Room {
-        let held = &mut *self.0.lock();
-        let needed = held.headers + OPEN_REQUEST_BYTES.max(held.body + bytes);
+    fn try_grow(&self, bytes: usize) -> bool {
+        self.0.lock().try_grow(bytes)
+    }
 
-        // A caller's full share is as large as the free memory. At half a share, the caller holds a
-        // third of what is then free.
-        if !held.share.resize_within(needed, |free| if held.is_stream { free } else { free / 3 }) {
+    /// Waits for the memory for `bytes` more bytes of the body. Returns `false` if there is none,
+    /// and none will be released without the client's help.
+    async fn grow(self, bytes: usize) -> bool {
+        let (budget, caller, needs_turn) = {
+            let held = self.0.lock();
             if held.is_stream {
-                return Room::None;
+                return false;
             }
+            (held.budget.clone(), held.caller, held.needs_turn(bytes))
+        };
 
-            if held.turn.is_none() && needed > SMALL_REQUEST_BYTES {
-                held.turn =
-                    Connection::current().join_turn(|| held.budget.turns.try_turn(held.caller, 1));
-                if held.turn.is_none() {
-                    return Room::NoTurn;
+        if needs_turn {
+            let connection = Connection::current();
+            let has_grown = || self.try_grow(bytes).then_some(());
+            tokio::select! {
+                turn = connection.join_turn(budget.turns.turn(caller, 1)) => {
+                    self.0.lock().turn = Some(turn);
                 }
-            }
-
-            // Leave an eighth of the free memory for new requests.
-            if !held.share.resize_within(needed, |free| free - free / 8) {
-                return if held.budget.complete.used_by(held.caller) > 0 {
-                    Room::Soon
-                } else {
-                    Room::None
-                };
+                () = budget.complete.retry_on_release(has_grown) => return true,
             }
         }
 
-        held.body += bytes;
-        Room::Taken
+        let outcome = budget.complete.retry_on_release(|| {
+            // Check this first, because the last complete request may finish at any moment.
+            let is_worth_waiting = budget.complete.used_by(caller) > 0;
+            let has_grown = self.try_grow(bytes);
+            (has_grown || !is_worth_waiting).then_some(has_grown)
+        });
+        timeout(REQUEST_READ_TIMEOUT, outcome).await.unwrap_or(false)
     }
 
     /// No more of the body will be read.
@@ -254,8 +280,8 @@ impl RequestMemory {
         let mut held = self.0.lock();
         held.is_stream = true;
         held.body = held.body.min(bytes);
-        let needed = held.headers + held.body.max(OPEN_REQUEST_BYTES);
-        held.share.resize(needed);
+        let charge = held.charge_with(0);
+        held.share.resize(charge);
     }
 }
 
@@ -290,14 +316,17 @@ impl Lists {
 }
 
 /// A part of a body that waits for memory.
-#[derive(Debug)]
 struct PausedFrame {
     frame: Frame<Bytes>,
-    /// The memory that it needs.
-    bytes: usize,
-    /// Since when it has been waiting during its connection's turn.
-    since: Option<Instant>,
-    retry: Pin<Box<Sleep>>,
+    /// The result of [`RequestMemory::grow`].
+    has_grown: BoxFuture<'static, bool>,
+    pause: Option<Pause>,
+}
+
+impl std::fmt::Debug for PausedFrame {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PausedFrame").finish_non_exhaustive()
+    }
 }
 
 impl BodyCounter {
@@ -318,36 +347,20 @@ impl BodyCounter {
         Ok(data.len() + item_bytes)
     }
 
-    /// Returns the frame, or holds it back until there are `bytes` of memory for it.
-    fn admit(
-        &mut self,
-        context: &mut Context,
-        frame: Frame<Bytes>,
-        bytes: usize,
-        since: Option<Instant>,
-    ) -> NextFrame {
-        let since = match self.memory.arrived(bytes) {
-            Room::Taken => return Poll::Ready(Some(Ok(frame))),
-            Room::NoTurn => None,
-            Room::Soon if since.is_none_or(|since| since.elapsed() < REQUEST_READ_TIMEOUT) => {
-                since.or(Some(Instant::now()))
-            }
-            Room::Soon | Room::None => {
+    /// Returns the frame as soon as there is memory for it, and holds it back until then.
+    fn resume(&mut self, context: &mut Context, mut paused: Box<PausedFrame>) -> NextFrame {
+        match paused.has_grown.poll_unpin(context) {
+            Poll::Ready(true) => Poll::Ready(Some(Ok(paused.frame))),
+            Poll::Ready(false) => {
                 self.memory.ended();
-                return Poll::Ready(Some(Err(exhausted().into())));
+                Poll::Ready(Some(Err(exhausted().into())))
             }
-        };
-
-        *Connection::current().paused_at.lock() = Some(Instant::now());
-        self.paused = Some(Box::new(PausedFrame {
-            frame,
-            bytes,
-            since,
-            retry: Box::pin(sleep(RETRY_INTERVAL)),
-        }));
-        // The next poll starts the timer.
-        context.waker().wake_by_ref();
-        Poll::Pending
+            Poll::Pending => {
+                paused.pause.get_or_insert_with(|| Connection::current().pause());
+                self.paused = Some(paused);
+                Poll::Pending
+            }
+        }
     }
 }
 
@@ -357,11 +370,8 @@ impl Guard for BodyCounter {
         context: &mut Context,
         read: impl FnOnce(&mut Context) -> NextFrame,
     ) -> NextFrame {
-        if let Some(paused) = &mut self.paused {
-            ready!(paused.retry.as_mut().poll(context));
-        }
         if let Some(paused) = self.paused.take() {
-            return self.admit(context, paused.frame, paused.bytes, paused.since);
+            return self.resume(context, paused);
         }
 
         match ready!(read(context)) {
@@ -371,7 +381,12 @@ impl Guard for BodyCounter {
                     received.inc_by(data.len() as u64);
                 }
                 let bytes = self.size_of(data).inspect_err(|_| self.memory.ended())?;
-                self.admit(context, frame, bytes, None)
+                if self.memory.try_grow(bytes) {
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+
+                let has_grown = self.memory.clone().grow(bytes).boxed();
+                self.resume(context, Box::new(PausedFrame { frame, has_grown, pause: None }))
             }
             end => {
                 self.memory.ended();
@@ -397,7 +412,8 @@ pub fn until_sent(
         if has_status || (rpc.is_none() && http_body::Body::is_end_stream(&body)) {
             return body;
         }
-        ResponseBody { rpc, _memory: memory, ..body }
+        let permit = memory.as_ref().map(RequestMemory::permit).unwrap_or_default();
+        ResponseBody { rpc, permit, ..body }
     })
 }
 
@@ -406,7 +422,7 @@ pub fn until_sent(
 pub struct ResponseBody {
     content: ResponseContent,
     rpc: Option<Rpc>,
-    _memory: Option<RequestMemory>,
+    permit: RequestPermit,
 }
 
 #[derive(Debug)]
@@ -419,7 +435,7 @@ enum ResponseContent {
 
 impl ResponseBody {
     fn new(content: ResponseContent) -> Self {
-        Self { content, rpc: None, _memory: None }
+        Self { content, rpc: None, permit: RequestPermit::default() }
     }
 
     /// The body of a successful call with one response. `message` includes the prefix.
@@ -457,7 +473,8 @@ impl http_body::Body for ResponseBody {
             }
             ResponseContent::Other(body) => {
                 unread_response::note_poll(BodyPoll::Pending);
-                ready!(Pin::new(body).poll_frame(context))
+                // A stream does its work while it is polled.
+                ready!(this.permit.clone().sync_scope(|| Pin::new(body).poll_frame(context)))
             }
         };
 
@@ -483,13 +500,16 @@ impl http_body::Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::future::join_all;
-    use futures_util::{FutureExt, StreamExt, stream};
+    use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, Full};
     use raft_kv::ClusterId;
     use raft_kv::limits::MAX_JSON_REQUEST_BYTES;
     use raft_kv_grpc::codec;
     use raft_kv_grpc::etcdserverpb::TxnRequest;
+    use tokio::time::sleep;
     use tonic::Code;
 
     use super::*;

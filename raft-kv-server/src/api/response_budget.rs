@@ -39,7 +39,8 @@ use super::status::{status, with_shortened_text};
 
 /// Number of bytes that are passed to the transport at once.
 const SLICE_BYTES: usize = 64 * 1024;
-/// How many times within the stall timeout the responses are checked for stalls.
+/// How many times within the stall timeout the responses are checked for stalls, while any other
+/// response is waiting.
 const STALL_CHECKS: u32 = 20;
 
 /// The budget. Clones share it.
@@ -76,6 +77,14 @@ impl Lane {
         let connections = FairQueue::new(Semaphore::MAX_PERMITS, callers.per_caller() / 2);
         Self { callers, connections }
     }
+
+    /// Completes when a response is waiting for this lane. It may belong to the member port.
+    async fn contended(&self) {
+        tokio::select! {
+            () = self.callers.contended() => {}
+            () = self.connections.contended() => {}
+        }
+    }
 }
 
 /// The responses that are being sent.
@@ -83,8 +92,6 @@ impl Lane {
 struct PendingSends {
     next: u64,
     all: HashMap<u64, Weak<Mutex<PendingSend>>>,
-    /// When they were last searched for stalled ones.
-    searched: Option<Instant>,
 }
 
 /// A response, or a stream of responses, that is being sent.
@@ -251,21 +258,9 @@ impl ResponseBudget {
         // Claim the budget first, because a waiting response is granted its budget even if nobody
         // polls it.
         let claim = self.claim();
-        let turns = async {
-            let of_connection = lane.connections.turn(self.connection, of_connection).await;
-            [of_connection, lane.callers.turn(self.caller, of_caller).await]
-        };
-        tokio::pin!(turns);
-
-        let mut again = tokio::time::interval(self.stall / STALL_CHECKS);
-        loop {
-            tokio::select! {
-                biased;
-                turns = &mut turns => return claim.permit(bytes, turns),
-                // The first tick fires immediately, the others at intervals.
-                _ = again.tick() => self.end_stalled(),
-            }
-        }
+        let of_connection = lane.connections.turn(self.connection, of_connection).await;
+        let of_caller = lane.callers.turn(self.caller, of_caller).await;
+        claim.permit(bytes, [of_connection, of_caller])
     }
 
     /// Like [`take`](Self::take), for one response that is not built yet.
@@ -282,17 +277,21 @@ impl ResponseBudget {
         response
     }
 
-    /// Aborts the responses that have not been read for too long.
-    pub(crate) fn end_stalled(&self) {
-        let mut sends = self.shared.sends.lock();
-        if sends.searched.is_some_and(|at| at.elapsed() < self.stall / STALL_CHECKS / 2) {
-            return;
+    /// Aborts the responses that have not been read for too long, whenever other responses wait for
+    /// the budget. This never completes, and must run in a background task.
+    pub async fn abort_unread_responses(self) {
+        loop {
+            tokio::select! {
+                () = self.shared.small.contended() => {}
+                () = self.shared.large.contended() => {}
+            }
+            self.abort_stalled();
+            tokio::time::sleep(self.stall / STALL_CHECKS).await;
         }
+    }
 
-        sends.searched = Some(Instant::now());
-        let all: Vec<_> = sends.all.values().filter_map(Weak::upgrade).collect();
-        drop(sends);
-
+    fn abort_stalled(&self) {
+        let all = Vec::from_iter(self.shared.sends.lock().all.values().filter_map(Weak::upgrade));
         for send in all {
             let mut send = send.lock();
             if send.is_stalled(self.stall) {

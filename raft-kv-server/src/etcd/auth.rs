@@ -11,6 +11,7 @@ use raft_kv::auth::{
 };
 use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::serving::AdminAction;
+use raft_kv::serving::RequestPermit;
 use raft_kv::{Error, Header, KeyRange, LocalMember, Rejection};
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
@@ -78,8 +79,9 @@ impl AuthService {
             return text.ok_or_else(unread).map(|hash| Some(hash.into()));
         }
 
-        let _turn = self.hashes.acquire().await.expect("it is never closed");
-        let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
+        let turn = self.hashes.clone().acquire_owned().await.expect("it is never closed");
+        let permit = RequestPermit::current().and(turn);
+        let hash = permit.spawn_blocking(move || hash_password(&password)).await;
         hash.expect("hashing does not panic").map(|hash| Some(hash.into())).map_err(rejected)
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use raft_kv::locks::{CandidateKey, Election};
+use raft_kv::serving::RequestPermit;
 use raft_kv::{Header, KeyValue};
 use raft_kv_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -81,11 +82,7 @@ impl election_server::Election for EtcdApi {
         let response = budget.respond_with(ReceiverStream::new(responses));
 
         let observer = Observer { election, budget, out, reported: AtomicI64::new(0) };
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the task serves one request, and a failure ends its stream"
-        )]
-        tokio::spawn(async move {
+        RequestPermit::current().spawn(async move {
             let Observer { election, out, .. } = &observer;
             let report = |header, kv| observer.report(header, kv);
             let departure = wait.departure();

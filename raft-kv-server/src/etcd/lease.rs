@@ -1,10 +1,12 @@
 //! The Lease service.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use raft_kv::limits::{LOGIN_TIMEOUT, MAX_RESPONSE_BYTES};
+use raft_kv::serving::RequestPermit;
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
@@ -12,6 +14,7 @@ use raft_kv_grpc::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use tokio::sync::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
@@ -22,6 +25,8 @@ use crate::api::{EtcdApi, RpcResult, Sender};
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
 const MAX_CONCURRENT_RENEWALS: usize = 64;
+/// The memory that a renewal in progress needs, in bytes.
+const RENEWAL_BYTES: usize = 8 * 1024;
 /// The error that sends a client to another member. It differs from etcd's text, which would make
 /// the Go client give up its leases; see [`departure`](crate::api::departure).
 const RENEW_ELSEWHERE: &str = "etcdserver: no leader at this member; renew at another one";
@@ -159,16 +164,42 @@ where
     C: Fn() -> Result<LocalMember, Status> + Send,
     S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send,
 {
-    requests
-        .map(move |request| {
-            let renewal = request.and_then(|request| Ok((client()?, request.id)));
-            async move {
-                let (client, id) = renewal?;
-                let renewed = tokio::time::timeout(timeout, renew(&client, id)).await;
-                renewed.unwrap_or_else(|_| Err(status(Error::NotDone(NotDone::Deadline))))
-            }
-        })
-        .buffered(MAX_CONCURRENT_RENEWALS)
+    let own_turn = Arc::new(Mutex::new(()));
+    let admit = move |request: Result<LeaseKeepAliveRequest, Status>| {
+        let renewal = request.and_then(|request| Ok((client()?, request.id)));
+        let own_turn = own_turn.clone();
+        async move {
+            let (client, id) = renewal?;
+            let permit = renewal_permit(&client, own_turn).await;
+            Ok((client, id, permit))
+        }
+    };
+
+    let serve = move |admitted: Result<(LocalMember, i64, RequestPermit), Status>| async move {
+        let (client, id, permit) = admitted?;
+        let renewed = tokio::time::timeout(timeout, permit.clone().scope(renew(&client, id))).await;
+        let response = renewed.map_err(|_| status(Error::NotDone(NotDone::Deadline)))??;
+        // The response may have to wait for earlier ones, so it keeps the permit.
+        Ok(Box::new((response, permit)))
+    };
+    requests.then(admit).map(serve).buffered(MAX_CONCURRENT_RENEWALS).map_ok(|done| done.0)
+}
+
+/// Waits for the permit for a renewal. A stream pays for one renewal at a time, which holds
+/// `own_turn`. Further renewals run concurrently only if the caller's share has room for them.
+async fn renewal_permit(client: &LocalMember, own_turn: Arc<Mutex<()>>) -> RequestPermit {
+    if let Ok(turn) = own_turn.clone().try_lock_owned() {
+        return RequestPermit::current().and(turn);
+    }
+
+    let requests = &client.memory_pool().requests;
+    match client.node().and_then(|node| requests.try_take_within_half(node, RENEWAL_BYTES)) {
+        Some(share) => RequestPermit::new(Arc::new(share)),
+        None => {
+            let turn = own_turn.lock_owned().await;
+            RequestPermit::current().and(turn)
+        }
+    }
 }
 
 /// Renews a lease. As in etcd, a missing lease is not an error, and is reported with a TTL of 0. If

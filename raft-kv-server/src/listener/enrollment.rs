@@ -7,11 +7,14 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use raft_kv::limits;
+use raft_kv::serving::RequestPermit;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tower::ServiceExt;
@@ -26,7 +29,17 @@ const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duratio
 /// Serves a connection until it is closed or times out.
 pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: SocketAddr) {
     let server = EnrollmentApi::server(etcd, from);
-    let service = hyper::service::service_fn(move |request| server.clone().oneshot(request));
+    // HTTP/2's limit on streams is not enough, because it does not count a cancelled request that is
+    // still waiting in a queue.
+    let one_request = Arc::new(Mutex::new(()));
+    let service = hyper::service::service_fn(move |request| {
+        let (server, one_request) = (server.clone(), one_request.clone());
+        async move {
+            let permit = RequestPermit::new(Arc::new(one_request.lock_owned().await));
+            permit.scope(server.oneshot(request)).await
+        }
+    });
+
     let connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(1)
         .max_header_list_size(limits::MAX_CLIENT_HEADER_BYTES)

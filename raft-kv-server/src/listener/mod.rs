@@ -39,9 +39,7 @@ use http::{Request, Response};
 use parking_lot::Mutex;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::LiveTrust;
-use raft_kv::serving::{
-    BackgroundTasks, ClientPolicy, FairBudget, KnownSources, NextRound, RoundResult,
-};
+use raft_kv::serving::{BackgroundTasks, ClientPolicy, FairBudget, KnownSources};
 use raft_kv::{Leadership, Node, Role, limits};
 use tokio::sync::{Notify, watch};
 use tonic::body::Body;
@@ -66,9 +64,6 @@ use crate::telemetry::metrics::Metrics;
 
 /// How often to check whether all connections have ended while the listener closes.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How often to check whether responses on the member port are waiting for memory that stalled
-/// responses on this port hold.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The running client listener. Dropping it without [`close`](Self::close) closes every connection
 /// immediately.
@@ -235,7 +230,8 @@ impl ListenerBuilder {
         tasks.repeat("worker-heartbeats", worker.clone(), |worker| {
             worker.track_heartbeats().boxed()
         });
-        tasks.repeat("stalled-responses", etcd.clone(), |etcd| end_stalled_responses(etcd).boxed());
+        tasks.serve("unread-responses", etcd.budget().clone().abort_unread_responses());
+        tasks.serve("unread-updates", worker.budget().clone().abort_unread_responses());
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());
 
@@ -293,16 +289,6 @@ pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> Backgroun
     tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
     raft_kv::serving::start_worker_monitor(&mut tasks, local, workers);
     tasks
-}
-
-/// Runs one round of the task that aborts unread responses while other responses wait for their
-/// memory. A waiting response on this port does that on its own, but a response on the member port
-/// cannot.
-async fn end_stalled_responses(etcd: &mut EtcdApi) -> RoundResult {
-    if etcd.own_client().memory_pool().has_waiting_responses() {
-        etcd.budget().end_stalled();
-    }
-    Ok(NextRound::after(STALL_CHECK_INTERVAL))
 }
 
 /// Counts changes of leader until the member stops. A leader that is re-elected counts again.

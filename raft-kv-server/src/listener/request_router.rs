@@ -71,6 +71,7 @@ impl RequestRouter {
                 let _under_way = in_flight;
                 // Boxed, because the future of a request is moved several times before it runs.
                 let response = Box::pin(keys.respond(call, request, &certificate));
+                let response = memory.permit().scope(response);
                 #[cfg(feature = "otlp")]
                 if let Some(trace) = trace {
                     let Ok(response) = Box::pin(trace.follow(async { Ok(response.await) })).await;
@@ -110,6 +111,8 @@ impl RequestRouter {
 
         Either::Right(async move {
             let _under_way = in_flight;
+            let permit = memory.as_ref().map(RequestMemory::permit).unwrap_or_default();
+            let response = permit.scope(response);
             #[cfg(feature = "otlp")]
             if let Some(trace) = trace {
                 let response = Box::pin(trace.follow(response)).await;

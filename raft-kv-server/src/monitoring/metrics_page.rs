@@ -17,6 +17,7 @@ use raft_kv::monitoring::{Info, JobKind, JobProgress, MemoryUse, TransferCounts}
 use raft_kv::orchestration::{AlertKind, ObjectCounts, TaskState, WorkerState};
 use raft_kv::unix_time::to_seconds;
 use rustix::process::{Resource, getrlimit};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::measured_metrics::measured;
@@ -329,6 +330,10 @@ fn process(registry: &mut Registry, has_leader: bool) {
     gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
     let help = "Number of log lines that were lost, because standard error failed or was too slow";
     counter(registry, "raft_kv_log_lost_lines", help, raft_kv::logging::lost_lines());
+
+    let async_tasks = Handle::current().metrics().num_alive_tasks();
+    let help = "Number of Tokio tasks in the runtime that serves clients";
+    gauge(registry, "raft_kv_async_tasks", help, async_tasks);
 
     if let Some(resident) = resident_bytes() {
         let help = "Resident memory size in bytes";

@@ -10,6 +10,7 @@ use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
 };
 use raft_kv::orchestration::{self, Orchestrator, SystemClock};
+use raft_kv::serving::RequestPermit;
 use raft_kv::serving::{ClientCertificate, LogLimit, NextRound, RoundResult};
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
@@ -61,6 +62,11 @@ impl WorkerApi {
         Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings), budget }
     }
 
+    /// The budget for the updates that are being sent to workers.
+    pub(crate) fn budget(&self) -> &ResponseBudget {
+        &self.budget
+    }
+
     /// Runs one round of the background task that wakes sessions when their data changes.
     pub(crate) async fn notify_sessions(&self) -> RoundResult {
         Ok(NextRound::when(self.dispatcher.watch().await?))
@@ -103,11 +109,7 @@ impl WorkerService for WorkerApi {
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
         let service = Self { budget: self.budget.for_caller(Some(node)), ..self.clone() };
         let response = service.budget.respond_with(ReceiverStream::new(stream));
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the task serves one request, and a failure ends its stream"
-        )]
-        tokio::spawn(serve(service, certificate, request.into_inner(), messages));
+        RequestPermit::current().spawn(serve(service, certificate, request.into_inner(), messages));
         Ok(response)
     }
 }

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_pki::{self as pki, Identity, Sha256Digest, TlsSessionId};
 use raft_kv_types::advice::Advice;
@@ -28,6 +29,14 @@ pub(crate) enum Port {
     Member,
     /// The gRPC port.
     Client,
+}
+
+/// A request for a first certificate whose token has been checked.
+pub(crate) struct AcceptedEnrollment {
+    token: AcceptedToken,
+    wanted: CertificateSpec,
+    /// The certificate signing request (DER).
+    request: Bytes,
 }
 
 /// Why a worker's token is rejected on the QUIC port.
@@ -53,16 +62,18 @@ fn check_name_is_not_an_id(name: &str) -> Result<(), Rejection> {
 }
 
 impl Ca {
-    /// Issues the first certificate to a client or worker that presents a token for that role. The
-    /// cluster token enrolls administrators. This grants nothing new, because the token's owner
-    /// could also add a member, and members may do anything.
-    pub(crate) async fn enroll(
+    /// Checks the request of a client or worker for its first certificate, which needs a token for
+    /// that role. The cluster token enrolls administrators. This grants nothing new, because the
+    /// token's owner could also add a member, and members may do anything.
+    ///
+    /// This changes nothing in the store, so it can be cancelled at any time.
+    pub(crate) async fn accept_enrollment(
         &self,
         port: Port,
         from: IpAddr,
         session: &TlsSessionId,
         request: EnrollRequest,
-    ) -> Result<CaResponse, Error> {
+    ) -> Result<AcceptedEnrollment, Error> {
         let wrong_role = format!(
             "it is for members; use it with {}, or enroll with a token for the role client or \
              worker",
@@ -88,12 +99,17 @@ impl Ca {
             Role::Manager => (Role::Client, IssuedFor::Administrator),
             role => (role, token.issued_for.clone()),
         };
-        let node = NodeId(random());
-        let spec = CertificateSpec::new(node, role, name);
+        let spec = CertificateSpec::new(NodeId(random()), role, name);
         let wanted = CertificateSpec { issued_for, token: token.id.clone(), ..spec };
+        Ok(AcceptedEnrollment { token, wanted, request })
+    }
 
+    /// Issues a node's first certificate. This must not be cancelled, because the node could
+    /// otherwise stay enrolled with a token that was revoked in the meantime.
+    pub(crate) async fn enroll(&self, accepted: AcceptedEnrollment) -> Result<CaResponse, Error> {
+        let AcceptedEnrollment { token, wanted, request } = accepted;
         let issued = self.issue_request(&wanted, &request).await?;
-        self.confirm_token(node, &token).await?;
+        self.confirm_token(wanted.node, &token).await?;
         Ok(issued.into())
     }
 

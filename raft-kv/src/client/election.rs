@@ -18,7 +18,7 @@ use raft_kv_types::{
 
 use super::client::Client;
 use super::watch::Watch;
-use crate::runtime::stages::StageRecorder;
+use crate::runtime::request_permit::RequestPermit;
 
 /// The TTL of the lease that is granted to a candidate that has none. This lease is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);
@@ -64,6 +64,8 @@ pub struct Candidate {
     /// key.
     pub earlier_value: Option<Bytes>,
     pub(super) kept: bool,
+    /// Pays for the deletion of the key.
+    permit: RequestPermit,
 }
 
 impl Election {
@@ -94,7 +96,7 @@ impl Election {
 
         // Use a separate task, so that a caller that gives up before the response leaves no key
         // behind.
-        let joined = StageRecorder::spawn(join).await;
+        let joined = RequestPermit::current().spawn(join).await;
         joined.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }
 
@@ -134,6 +136,7 @@ impl Election {
             header,
             earlier_value: earlier.map(|kv| kv.value),
             kept: false,
+            permit: RequestPermit::current(),
         })
     }
 
@@ -307,11 +310,8 @@ impl Drop for Candidate {
         let election = self.election.clone();
         let delete = self.key.delete();
         let release = election.client.begin_release();
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "if this fails, the key expires with its lease"
-        )]
-        tokio::spawn(async move {
+        // If this fails, the key expires with its lease.
+        self.permit.clone().spawn(async move {
             let send = |client: Client, request| async move { client.txn(request).await };
             let _ = election.with_current_auth(delete, send).await;
             drop(release);

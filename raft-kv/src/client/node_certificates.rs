@@ -1,35 +1,65 @@
 //! Issues certificates to workers and clients, for a server that accepts their requests on its own
 //! port. The checks, the limits and the audit log are the same as on the member port.
 
+use std::future::ready;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::{Request, ServiceResult};
 use raft_kv_net::ClientCertificate;
+use raft_kv_pki::TlsSessionId;
 use raft_kv_remote::outgoing::content_of;
-use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, ReadmitRequest, Role};
 
 use super::local_member::LocalMember;
+use crate::ca::enroll::{AcceptedEnrollment, Port};
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CERTIFICATE_REQUEST_BYTES, OPEN_REQUEST_BYTES};
+use crate::runtime::request_permit::RequestPermit;
 use crate::service::access::origin::RequestOrigin;
+use crate::service::context::Service;
 use crate::service::handlers::renewals::{TrustWatch, no_certificate, renew};
-use crate::service::server::serve_enrollment;
+use crate::service::server::stranger;
+use crate::service::start::gate::wait_for_voters;
+
+/// The caller that pays for all enrollments with a valid token, whose nodes have no ID yet.
+const ENROLLING_NODES: NodeId = NodeId(0);
 
 /// A request that is in progress. It completes with a [`CaResponse::Certificate`].
 type Issuing = BoxFuture<'static, Result<CaResponse, Error>>;
 
-/// Runs a request in a separate task, as the member port does. A caller that gives up can then
-/// neither skip the checks that follow a write, nor evade the limit on concurrent requests.
-fn run_to_completion(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
-    #[expect(clippy::disallowed_methods, reason = "the returned future reports a failure")]
-    let task = tokio::spawn(request);
-    async {
-        let response = task.await.map_err(|_| Error::Unknown(Unknown::ShuttingDown))?;
-        Ok(content_of(response)?.1)
-    }
-    .boxed()
+/// Runs a request in a separate task, so that a caller that gives up cannot skip the steps that
+/// follow a write.
+async fn run_to_completion(
+    permit: RequestPermit,
+    request: impl Future<Output = ServiceResult> + Send + 'static,
+) -> ServiceResult {
+    permit.spawn(request).await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
+}
+
+fn issuing(request: impl Future<Output = ServiceResult> + Send + 'static) -> Issuing {
+    request.map(|response| Ok(content_of(response)?.1)).boxed()
+}
+
+/// Checks the token of an enrollment, and only then takes the permit for the rest of it. Until
+/// then, the caller has proved nothing, and all work ends with its request.
+async fn accept_enrollment(
+    service: &Service,
+    from: SocketAddr,
+    request: EnrollRequest,
+) -> Result<(AcceptedEnrollment, RequestPermit), Error> {
+    wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
+    // No proof is valid for a random session ID, so a request that needs a proof is refused.
+    let session = TlsSessionId(rand::random());
+    let accepted = service.ca.accept_enrollment(Port::Client, from.ip(), &session, request).await?;
+
+    let bytes = OPEN_REQUEST_BYTES + MAX_CERTIFICATE_REQUEST_BYTES;
+    let share = service.pool.requests.try_take(ENROLLING_NODES, bytes);
+    let share = share.ok_or(Error::NotDone(NotDone::Busy))?;
+    Ok((accepted, RequestPermit::new(Arc::new(share))))
 }
 
 impl LocalMember {
@@ -38,7 +68,22 @@ impl LocalMember {
     /// # Errors
     /// The same as for [`enroll`](crate::enroll).
     pub fn serve_enrollment(&self, from: SocketAddr, request: EnrollRequest) -> Issuing {
-        self.serve_stranger(from, Request::Enroll(request))
+        let member = self.clone();
+        issuing(async move {
+            let service = member.here.service()?;
+            service.member.replayed().await?;
+
+            let (origin, call) = (stranger(from), Request::Enroll(request.clone()));
+            let (accepted, permit) = match accept_enrollment(&service, from, request).await {
+                Ok(accepted) => accepted,
+                Err(error) => return service.audit.record(&origin, &call, ready(Err(error))).await,
+            };
+            let enrollment = async move {
+                let enrolled = async { service.ca.response(service.ca.enroll(accepted).await?) };
+                service.audit.record(&origin, &call, enrolled).await
+            };
+            run_to_completion(permit, enrollment).await
+        })
     }
 
     /// Issues a certificate for a node whose current certificate is no longer trusted.
@@ -48,15 +93,15 @@ impl LocalMember {
     /// [`Rejection::NodeRemoved`], [`Rejection::CertificateRejected`], and [`Error::NotDone`] if
     /// the worker needs no readmission.
     pub fn serve_readmission(&self, from: SocketAddr, request: ReadmitRequest) -> Issuing {
-        self.serve_stranger(from, Request::Readmit(request))
-    }
-
-    fn serve_stranger(&self, from: SocketAddr, call: Request) -> Issuing {
         let member = self.clone();
-        run_to_completion(async move {
+        issuing(async move {
             let service = member.here.service()?;
             service.member.replayed().await?;
-            serve_enrollment(&service, from, call).await
+
+            let call = Request::Readmit(request.clone());
+            let readmitted = service.ca.readmit(Port::Client, from.ip(), request);
+            let readmitted = async { service.ca.response(readmitted.await?) };
+            service.audit.record(&stranger(from), &call, readmitted).await
         })
     }
 
@@ -86,7 +131,8 @@ impl LocalMember {
         };
 
         let redact = move |error: Error| if is_worker { error.for_worker() } else { error };
-        run_to_completion(renewal.map(move |renewed| renewed.map_err(redact)))
+        let renewal = renewal.map(move |renewed| renewed.map_err(redact));
+        issuing(run_to_completion(RequestPermit::current(), renewal))
     }
 
     /// The name that the cluster has recorded with the certificate of a connected node. This is the

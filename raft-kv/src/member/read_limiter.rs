@@ -12,6 +12,7 @@ use raft_kv_types::error::{Error, NotDone};
 
 use crate::limits;
 use crate::runtime::NodeRuntime;
+use crate::runtime::request_permit::RequestPermit;
 
 /// Limits concurrent blocking reads. The limit is shared by all members of the process, as is the
 /// thread pool.
@@ -83,11 +84,8 @@ impl ReadLimiter {
     ) -> Result<R, Error> {
         let turn = tokio::time::timeout(timeout, self.0.turn(caller, 1)).await;
         let turn = turn.map_err(|_| Error::NotDone(NotDone::Busy))?;
-        let work = move || {
-            let _turn = turn;
-            work()
-        };
-        Ok(tokio::task::spawn_blocking(work).await.expect("reading does not panic"))
+        let permit = RequestPermit::current().and(turn);
+        Ok(permit.spawn_blocking(work).await.expect("reading does not panic"))
     }
 }
 

@@ -19,6 +19,7 @@ mod log_thread;
 mod own_kind;
 mod peer_runtime;
 mod raft_thread;
+pub mod request_permit;
 mod snapshots;
 pub mod stages;
 mod threads;
@@ -62,7 +63,7 @@ use stages::{StageRecorder, TracedRequest};
 use threads::{AbortOnPanic, RaftThreadMessage, RaftThreadSender, spawn};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::{oneshot, watch};
-use waiting_reads::WaitingReads;
+use waiting_reads::{Answer, WaitingReads};
 pub(crate) use watch_registry::WatchCapacity;
 pub(crate) use watch_registry::WatchNotifier;
 pub use watch_registry::WatchRegistry;
@@ -323,7 +324,7 @@ impl NodeRuntime {
         request: NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, Error> {
-        let (reply, response) = oneshot::channel();
+        let (reply, response) = Answer::channel();
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
         let message =
@@ -342,7 +343,7 @@ impl NodeRuntime {
             return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
         }
 
-        let (reply, response) = oneshot::channel();
+        let (reply, response) = Answer::channel();
         if let Some(message) = self.waiting_reads.add(reply) {
             // If the loop has exited, the message is dropped, which notifies the callers.
             let _ = self.to_raft.send(RaftThreadMessage::Reads(message));

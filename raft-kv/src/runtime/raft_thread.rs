@@ -65,11 +65,10 @@ pub(super) enum Callers {
 
 impl Callers {
     fn send(self, result: Result<NodeResponse, Error>) {
-        // The clients may have given up.
         match self {
-            Self::One(caller) => drop(caller.send(result)),
+            Self::One(caller) => caller.send(result),
             Self::Reads(callers, _) => {
-                callers.into_iter().for_each(|caller| drop(caller.send(result.clone())))
+                callers.into_iter().for_each(|caller| caller.send(result.clone()))
             }
         }
     }

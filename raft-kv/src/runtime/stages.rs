@@ -17,7 +17,6 @@ use raft_kv_engine::engine::{Engine, EngineOutput};
 use raft_kv_engine::request::{NodeRequest, Ticket};
 use raft_kv_store::EntryData;
 use raft_kv_types::{CommittedEntry, CommittedPayload, Index, RequestId};
-use tokio::task::JoinHandle;
 
 /// The maximum number of stages that are recorded for one request. Only long-running calls, such as
 /// elections, have more stages, and the rest are omitted.
@@ -48,21 +47,8 @@ impl StageRecorder {
         RECORDER.scope(self.clone(), work).await
     }
 
-    /// Starts a task for a part of the current request, whose stages are recorded as well.
-    #[expect(clippy::disallowed_methods, reason = "the caller waits for the result")]
-    pub fn spawn<W>(work: W) -> JoinHandle<W::Output>
-    where
-        W: Future + Send + 'static,
-        W::Output: Send + 'static,
-    {
-        match Self::current() {
-            Some(recorder) => tokio::spawn(async move { recorder.record(work).await }),
-            None => tokio::spawn(work),
-        }
-    }
-
     /// The recorder of the current task; `None` if its request is not traced.
-    fn current() -> Option<Self> {
+    pub(super) fn current() -> Option<Self> {
         RECORDER.try_with(Self::clone).ok()
     }
 

@@ -12,8 +12,31 @@ use raft_kv_engine::request::NodeResponse;
 use raft_kv_types::error::Error;
 use tokio::sync::oneshot;
 
-/// Where the result of a request goes.
-pub(super) type Answer = oneshot::Sender<Result<NodeResponse, Error>>;
+use super::request_permit::RequestPermit;
+
+/// Where the result of a request goes. The request stays in the Raft thread's queues even if its
+/// caller gives up, so this holds the request's permit.
+pub(super) struct Answer {
+    sender: oneshot::Sender<Result<NodeResponse, Error>>,
+    permit: RequestPermit,
+}
+
+impl Answer {
+    /// Creates the channel for a result that the current task waits for.
+    pub(super) fn channel() -> (Self, oneshot::Receiver<Result<NodeResponse, Error>>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { sender, permit: RequestPermit::current() }, receiver)
+    }
+
+    /// Sends the result, unless the caller has given up.
+    pub(super) fn send(self, result: Result<NodeResponse, Error>) {
+        // A caller that is still waiting then holds the last clone, and saves the Raft thread the
+        // work of releasing its share.
+        drop(self.permit);
+        let _ = self.sender.send(result);
+    }
+}
+
 /// Reads with their time of arrival.
 type SharedReads = Arc<Mutex<Vec<(Instant, Answer)>>>;
 
@@ -60,7 +83,7 @@ mod tests {
     fn reads_share_a_message_until_it_is_taken() {
         let reads = WaitingReads::default();
         let add = || {
-            let (reply, response) = oneshot::channel();
+            let (reply, response) = Answer::channel();
             (reads.add(reply), response)
         };
         let (message, _first) = add();

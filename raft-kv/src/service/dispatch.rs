@@ -23,6 +23,7 @@ use crate::member::clock::now_millis;
 use crate::member::consistency::Consistency;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
+use crate::runtime::request_permit::RequestPermit;
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
@@ -78,8 +79,12 @@ impl Service {
         mut turn: QueueTurn,
         mut timeout: Duration,
     ) -> ServiceResult {
+        // The turn must last for as long as the Raft thread has the request, even if it is cancelled.
+        let serve = |turn, call, timeout| {
+            RequestPermit::current().and(turn).scope(self.serve(origin, call, timeout))
+        };
         if !matches!(call, Request::Command { .. } | Request::ResetFence(_)) {
-            return self.serve(origin, call, timeout).await;
+            return serve(turn, call, timeout).await;
         }
 
         // This covers both the request's own job and the wait for an earlier one.
@@ -90,8 +95,8 @@ impl Service {
         }
 
         loop {
-            match self.serve(origin, call.clone(), timeout).await {
-                Err(Error::NotDone(NotDone::Blocked)) => drop(turn),
+            match serve(turn, call.clone(), timeout).await {
+                Err(Error::NotDone(NotDone::Blocked)) => {}
                 response => return response,
             }
 

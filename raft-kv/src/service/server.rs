@@ -306,14 +306,8 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
                 Ok(call) => {
-                    let served = serve_join_request(
-                        &service,
-                        Port::Member,
-                        from,
-                        &session,
-                        &mut joiner,
-                        call.clone(),
-                    );
+                    let served =
+                        serve_join_request(&service, from, &session, &mut joiner, call.clone());
                     service.audit.record(&origin, &call, served).await
                 }
                 Err(error) => {
@@ -328,22 +322,8 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
     }
 }
 
-/// Serves a request that a node without a certificate has sent to the client port.
-pub(crate) async fn serve_enrollment(
-    service: &Arc<Service>,
-    from: SocketAddr,
-    call: Request,
-) -> ServiceResult {
-    // Use a random session ID, for which no proof is valid, so that any request that needs a proof
-    // is refused.
-    let session = TlsSessionId(rand::random());
-    let mut joiner = Joiner::default();
-    let served =
-        serve_join_request(service, Port::Client, from.ip(), &session, &mut joiner, call.clone());
-    service.audit.record(&stranger(from), &call, served).await
-}
-
-fn stranger(from: SocketAddr) -> RequestOrigin {
+/// The origin of a request from a node without a certificate.
+pub(crate) fn stranger(from: SocketAddr) -> RequestOrigin {
     RequestOrigin { caller: Caller::Anonymous, from: Some(from), ..RequestOrigin::default() }
 }
 
@@ -359,7 +339,6 @@ struct Joiner {
 /// Handles a request from a node that has no certificate from this cluster.
 async fn serve_join_request(
     service: &Arc<Service>,
-    port: Port,
     from: IpAddr,
     session: &TlsSessionId,
     Joiner { is_listed, is_peer }: &mut Joiner,
@@ -380,10 +359,12 @@ async fn serve_join_request(
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
         Request::Enroll(request) => {
-            service.ca.response(service.ca.enroll(port, from, session, request).await?)
+            let accepted =
+                service.ca.accept_enrollment(Port::Member, from, session, request).await?;
+            service.ca.response(service.ca.enroll(accepted).await?)
         }
         Request::Readmit(request) => {
-            service.ca.response(service.ca.readmit(port, from, request).await?)
+            service.ca.response(service.ca.readmit(Port::Member, from, request).await?)
         }
         Request::RejoinWithToken { proof, name, addr, client_url } => {
             let requested = RequestedMember { name, addr, client_url };

@@ -5,6 +5,7 @@ mod alerts;
 mod archive;
 mod background_tasks;
 mod backup;
+mod cancelled_requests;
 mod certificate_renewal;
 mod compromise;
 mod costly_requests;

@@ -126,6 +126,7 @@ async fn stream_without_body_returns_budget_at_the_next_poll() {
 #[tokio::test]
 async fn unread_responses_are_aborted_if_others_wait() {
     let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));
+    tokio::spawn(budget.clone().abort_unread_responses());
     let mut stalled = bytes(vec![7; MIB].into(), Some(budget.tracker(budget.take(MIB).await)));
     stalled.frame().await.unwrap().unwrap();
     let other = tokio::time::timeout(Duration::from_secs(20), budget.take(MIB))
@@ -141,6 +142,7 @@ async fn unread_responses_are_aborted_if_others_wait() {
 #[tokio::test]
 async fn budget_that_has_not_reached_the_body_is_taken_back() {
     let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));
+    tokio::spawn(budget.clone().abort_unread_responses());
     let first = budget.take(MIB).await;
     let call = budget.for_caller(None);
     let own = call.clone();
@@ -159,6 +161,7 @@ async fn budget_that_has_not_reached_the_body_is_taken_back() {
 #[tokio::test]
 async fn connection_with_an_unread_frame_is_aborted_if_others_wait() {
     let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));
+    tokio::spawn(budget.clone().abort_unread_responses());
     let connection = Arc::new(Http1Connection::new(Arc::new(Mutex::new(Instant::now()))));
     let document = (Bytes::from(vec![7; 900 * KIB]), budget.take(900 * KIB).await);
     let limited = budget.limit(stream::iter([document]));

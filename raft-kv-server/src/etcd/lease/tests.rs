@@ -1,5 +1,7 @@
 //! Calls the service of a real member in this process, without a socket.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use futures_util::stream;
 use raft_kv::PutRequest;
 use raft_kv::auth::{AuthChange, hash_password};
@@ -98,6 +100,33 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
         assert_eq!(response.ttl, ttl);
         assert_eq!(response.header.unwrap().revision, 1);
     }
+}
+
+#[tokio::test]
+async fn concurrent_renewals_are_paid_from_the_share_of_their_caller() {
+    let one = TestCluster::start().await;
+    let certificate = certificate_of(&one.node.client(), "app").await;
+    let node = certificate.identity().node;
+    let share = one.etcd.own_client().memory_pool().requests.clone();
+
+    // Returns how many of 300 renewals a stream has read when it yields its first response.
+    let read_ahead = async || {
+        let (etcd, caller) = (one.etcd.clone(), CallerIdentity::of(&by(&certificate, ())));
+        let read = AtomicUsize::new(0);
+        let requests = stream::iter((1..=300).map(|id| Ok(LeaseKeepAliveRequest { id })));
+        let requests = requests.inspect(|_| _ = read.fetch_add(1, Ordering::Relaxed));
+        let client = move || etcd.client_for(&caller);
+        let mut responses = Box::pin(renewals(client, DEFAULT_REQUEST_TIMEOUT, requests));
+
+        responses.next().await.unwrap().unwrap();
+        let ahead = read.load(Ordering::Relaxed);
+        assert_eq!(responses.try_collect::<Vec<_>>().await.unwrap().len(), 299);
+        ahead
+    };
+
+    assert_eq!(read_ahead().await, MAX_CONCURRENT_RENEWALS);
+    let _whole_share = Vec::from_iter(std::iter::from_fn(|| share.try_take(node, 1 << 20)));
+    assert_eq!(read_ahead().await, 2, "one is in progress, and the next waits for its permit");
 }
 
 #[tokio::test]

@@ -25,6 +25,7 @@ use http_body_util::StreamBody;
 use prost::Message;
 use raft_kv::auth::Caller;
 use raft_kv::limits::{LOGIN_TIMEOUT, MAX_CLIENT_MESSAGE_BYTES};
+use raft_kv::serving::RequestPermit;
 use raft_kv_grpc::codec::{PREFIX_BYTES, SmallCodec};
 use raft_kv_grpc::etcdserverpb::watch_server::{SERVICE_NAME, Watch};
 use raft_kv_grpc::etcdserverpb::{WatchRequest, WatchResponse};
@@ -119,11 +120,11 @@ impl EtcdApi {
             Box::new(move || etcd.client_for(&identity)),
         );
         let ends = stream::EndConditions { departure, auth_changes };
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the task serves one request, and a failure ends its stream"
-        )]
-        tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
+        RequestPermit::current().spawn(stream.run(
+            Box::pin(requests),
+            ends,
+            self.watch_progress_interval,
+        ));
         Ok((responses, budget))
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::spare_memory::{Borrower, Loan};
 
@@ -26,6 +26,7 @@ pub struct FairBudget<K> {
     total: usize,
     reserved: usize,
     used: Mutex<UsedBudget<K>>,
+    released: Notify,
 }
 
 #[derive(Debug)]
@@ -34,6 +35,8 @@ struct UsedBudget<K> {
     by_caller: HashMap<K, usize>,
     /// The spare memory that has been added to the budget.
     loan: Loan,
+    /// Whether anyone waits for the next release. Most releases can then skip the notification.
+    is_awaited: bool,
 }
 
 impl<K> UsedBudget<K> {
@@ -52,8 +55,8 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     /// Like [`new`](Self::new), for a budget that borrows spare memory once `total` is used up.
     pub(crate) fn borrowing(total: usize, reserved: usize, borrower: Borrower) -> Arc<Self> {
         let loan = Loan::new(Arc::new(borrower));
-        let used = UsedBudget { total: 0, by_caller: HashMap::new(), loan };
-        Arc::new(Self { total, reserved, used: Mutex::new(used) })
+        let used = UsedBudget { total: 0, by_caller: HashMap::new(), loan, is_awaited: false };
+        Arc::new(Self { total, reserved, used: Mutex::new(used), released: Notify::new() })
     }
 
     /// Takes `amount` from the budget. Returns `None` if the caller would then hold more than was
@@ -72,6 +75,33 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     ) -> Option<BudgetShare<K>> {
         let mut share = BudgetShare { budget: self.clone(), caller, amount: 0, privileged };
         share.resize(amount).then_some(share)
+    }
+
+    /// Like [`try_take`](Self::try_take), but only while the caller stays within half of its share.
+    /// This is for optional work, such as reading ahead, which must not crowd out the caller's
+    /// requests.
+    pub fn try_take_within_half(
+        self: &Arc<Self>,
+        caller: K,
+        amount: usize,
+    ) -> Option<BudgetShare<K>> {
+        let mut share = self.try_take(caller, 0)?;
+        share.resize_within_half(amount).then_some(share)
+    }
+
+    /// Calls `attempt` now, and again whenever a part of this budget is released, until it returns a
+    /// value. Cancel safe.
+    pub async fn retry_on_release<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
+        loop {
+            // Subscribe first, so that a release during the attempt is not missed.
+            let released = self.released.notified();
+            self.used.lock().is_awaited = true;
+
+            match attempt() {
+                Some(result) => return result,
+                None => released.await,
+            }
+        }
     }
 
     /// Takes `most` if possible. Otherwise it tries half of that, a quarter and so on, down to
@@ -141,6 +171,13 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         self.resize_within(amount, |free| free)
     }
 
+    /// Like [`resize`](Self::resize), but the caller may hold only half as much.
+    pub fn resize_within_half(&mut self, amount: usize) -> bool {
+        // A caller with a full share holds half of the budget. With half a share, it holds a
+        // quarter, which is a third of what remains free.
+        self.resize_within(amount, |free| free / 3)
+    }
+
     /// Like [`resize`](Self::resize), but with a stricter limit: `part` receives the free amount
     /// and returns how much the caller may hold.
     pub fn resize_within(&mut self, amount: usize, part: impl FnOnce(usize) -> usize) -> bool {
@@ -165,6 +202,9 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         } else {
             // Keep enough of the loan that the reserved part remains free.
             used.loan.shrink_to(new_total.saturating_sub(budget.unreserved()));
+            if std::mem::take(&mut used.is_awaited) {
+                budget.released.notify_waiters();
+            }
         }
 
         used.total = new_total;
@@ -200,6 +240,7 @@ pub struct FairQueue<K> {
     borrower: Arc<Borrower>,
     /// The number of calls that are waiting for turns.
     waiting: AtomicUsize,
+    began_waiting: Notify,
     /// The turns that each caller can still take. An entry is stale once its caller holds no turns.
     callers: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
@@ -223,6 +264,7 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
             per_caller,
             borrower: Arc::new(borrower),
             waiting: AtomicUsize::new(0),
+            began_waiting: Notify::new(),
             callers: Mutex::new(HashMap::new()),
         }
     }
@@ -235,6 +277,8 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
         }
 
         let _waiting = Waiting::begin(&self.waiting);
+        self.began_waiting.notify_waiters();
+
         let never_closed = "the semaphores are never closed";
         let turns = self.at_most(turns);
         let of_caller = self.turns_of(caller).acquire_many_owned(turns).await.expect(never_closed);
@@ -277,6 +321,14 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
     /// Whether any caller is waiting for turns.
     pub fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Completes when a caller is waiting for turns, or begins to wait. Cancel safe.
+    pub async fn contended(&self) {
+        let began_waiting = self.began_waiting.notified();
+        if !self.is_contended() {
+            began_waiting.await;
+        }
     }
 
     fn try_common_turns(&self, turns: u32) -> Option<CommonTurns> {
@@ -420,6 +472,26 @@ mod tests {
         assert_eq!(amounts, [256, 256], "half of the budget");
         assert_eq!(budget.take_up_to(2, 1024, 16).unwrap().amount(), 512);
         assert!(budget.take_up_to(1, 0, 0).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_wakes_a_waiting_caller() {
+        let budget = FairBudget::new(100, 0);
+        let mut held = budget.try_take(1, 50).unwrap();
+        let mut attempts = 0;
+
+        let waiting = budget.retry_on_release(|| {
+            attempts += 1;
+            budget.try_take(1, 20)
+        });
+        let releases = async {
+            for amount in [45, 10] {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                held.resize(amount);
+            }
+        };
+        let (taken, ()) = tokio::join!(waiting, releases);
+        assert_eq!((taken.amount(), attempts), (20, 3));
     }
 
     type Waiting<'a> = Pin<Box<dyn Future<Output = Turn> + 'a>>;

@@ -21,7 +21,7 @@ use crate::limits::{
 };
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
-use crate::runtime::stages::StageRecorder;
+use crate::runtime::request_permit::RequestPermit;
 
 /// Limits the costly writes in progress.
 pub(crate) struct CostlyWrites {
@@ -149,7 +149,7 @@ impl CostlyWrites {
 
         // Use a separate task, because the write continues, and must keep its turn, even if its
         // client disconnects.
-        let applied = StageRecorder::spawn(async move {
+        let applied = RequestPermit::current().spawn(async move {
             let _turn = turn;
             let response = member.propose(NodeRequest::Command { command, origin }, left).await;
             response.map(|response| (response, reserved))

@@ -24,6 +24,7 @@ use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_PASSWORD_CHECKS, MAX_WRONG_PASSWORDS, MAX_WRONG_PASSWORDS_PER_CLIENT,
     WRONG_PASSWORD_DECAY, WRONG_PASSWORD_DECAY_PER_CLIENT,
 };
+use crate::runtime::request_permit::RequestPermit;
 
 /// A client, identified by its certificate and its address. Many users can share one client.
 type LoginClient = (Option<NodeId>, Option<IpAddr>);
@@ -98,9 +99,7 @@ impl LoginLimiter {
 
         let wrong = self.wrong.clone();
         let known_wrong = self.known_wrong.clone();
-        // The check continues if the client disconnects, so the closure holds the turn.
         let check = move || {
-            let _turn = turn;
             let correct = is_correct();
             if !correct {
                 wrong.failed(attempt, Instant::now());
@@ -110,7 +109,10 @@ impl LoginLimiter {
             }
             correct
         };
-        Ok(tokio::task::spawn_blocking(check).await.expect("checking a password does not panic"))
+
+        // The check continues if the client disconnects, so it must keep the turn.
+        let permit = RequestPermit::current().and(turn);
+        Ok(permit.spawn_blocking(check).await.expect("checking a password does not panic"))
     }
 }
 

@@ -14,9 +14,6 @@ use super::origin::RequestOrigin;
 use crate::limits::{MAX_LARGE_WRITE_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
 use crate::member::memory::Memory;
 
-/// How often the first request in a line checks whether there is room.
-const RETRY_INTERVAL: Duration = Duration::from_millis(2);
-
 type Share = BudgetShare<Option<NodeId>>;
 
 /// The resources that a request holds while it is being served.
@@ -69,12 +66,7 @@ impl RequestQueue {
         };
 
         let _first = self.lines.turn(node, 1).await;
-        loop {
-            match self.try_take(node, content) {
-                Some(share) => return (share, large),
-                None => tokio::time::sleep(RETRY_INTERVAL).await,
-            }
-        }
+        (self.budget.retry_on_release(|| self.try_take(node, content)).await, large)
     }
 
     fn try_take(&self, node: Option<NodeId>, content: usize) -> Option<Share> {

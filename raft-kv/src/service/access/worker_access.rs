@@ -6,6 +6,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{MemberRecord, MemberRole};
 
 use crate::member::context::MemberContext;
+use crate::runtime::request_permit::RequestPermit;
 
 /// The maximum number of a worker's endpoints that a member considers.
 const MAX_NAMED_ENDPOINTS: usize = 32;
@@ -21,7 +22,13 @@ pub(crate) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>
     let Ok(own) = member.record() else { return false };
     let own = Vec::from_iter(client_addr(&own));
     let is_named = |addrs: &[String]| addrs.iter().any(|addr| endpoints.contains(addr));
-    is_named(&own) || is_named(&with_resolved(own).await)
+    if is_named(&own) {
+        return true;
+    }
+
+    // A lookup cannot be cancelled, so it has to keep the request's permit.
+    let resolved = RequestPermit::current().spawn(with_resolved(own)).await;
+    resolved.is_ok_and(|resolved| is_named(&resolved))
 }
 
 /// The address at which a member serves workers, if it does.

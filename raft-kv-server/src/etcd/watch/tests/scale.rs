@@ -224,6 +224,7 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
     const WHOLE: usize = 4 * 1024 * 1024;
     let member = TestMember::new().await;
     let budget = ResponseBudget::of(WHOLE).with_stall(Duration::from_millis(300));
+    tokio::spawn(budget.clone().abort_unread_responses());
     let service = etcd(member.node.as_ref().unwrap()).with_budget(budget.clone());
 
     let mut stalled = Vec::new();

@@ -196,13 +196,14 @@ struct UnfinishedMessage {
     arrived: usize,
     /// The number of bytes that are missing once the prefix is complete.
     missing: usize,
-    /// The size of the longest message before this one.
+    /// The size of the longest message or frame so far.
     longest: usize,
 }
 
 impl UnfinishedMessage {
     /// Consumes the next bytes of the stream, and returns whether they complete a message.
     fn advance(&mut self, mut bytes: &[u8]) -> bool {
+        self.longest = self.longest.max(bytes.len());
         let mut completes = false;
         while !bytes.is_empty() {
             let len = if self.arrived < PREFIX_BYTES {
@@ -236,8 +237,8 @@ struct MessageTimer {
     timer: ReadTimer,
     unfinished: UnfinishedMessage,
     memory: Option<RequestMemory>,
-    /// Whether the longest message still counts after it was processed. tonic keeps a buffer of
-    /// this size until the stream ends.
+    /// Whether the longest message or frame still counts after it was processed. tonic keeps a buffer
+    /// of this size until the stream ends.
     counts_buffer: bool,
 }
 

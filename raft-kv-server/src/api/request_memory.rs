@@ -433,6 +433,19 @@ enum ResponseContent {
     Other(Body),
 }
 
+/// Data that the transport has taken but not written yet. It can stay in the transport's buffer long
+/// after its body was dropped, so it keeps the permit.
+struct UnsentData {
+    data: Bytes,
+    _permit: RequestPermit,
+}
+
+impl AsRef<[u8]> for UnsentData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
 impl ResponseBody {
     fn new(content: ResponseContent) -> Self {
         Self { content, rpc: None, permit: RequestPermit::default() }
@@ -482,7 +495,10 @@ impl http_body::Body for ResponseBody {
         if let (Some(Ok(frame)), Some(rpc)) = (&frame, &mut this.rpc) {
             rpc.sent(frame);
         }
-        Poll::Ready(frame)
+
+        let with_permit =
+            |data| Bytes::from_owner(UnsentData { data, _permit: this.permit.clone() });
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(with_permit))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -621,7 +637,10 @@ mod tests {
         let response = until_sent(Response::new(Body::from("done")), None, Some(memory));
         assert_eq!(budget.used(), 2 * MIB);
         assert_eq!(http_body::Body::size_hint(response.body()).exact(), Some(4));
-        drop(response);
+
+        let unsent = response.into_body().frame().await;
+        assert_eq!(budget.used(), 2 * MIB, "the transport still has the data");
+        drop(unsent);
         assert_eq!(budget.used(), 0);
     }
 

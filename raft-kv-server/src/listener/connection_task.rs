@@ -10,9 +10,10 @@ use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use futures_util::FutureExt;
 use futures_util::future::Either;
 use futures_util::task::AtomicWaker;
 use hyper::rt::Executor;
@@ -69,28 +70,41 @@ pub struct RequestStarter(Arc<StartedRequests>);
 struct StartedRequests {
     /// The requests that the connection's task has not polled yet.
     own: Mutex<Vec<RequestFuture>>,
-    is_next_apart: AtomicBool,
+    next: Mutex<Start>,
+}
+
+/// Where a request runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Start {
+    /// In the connection's task, if that has room for it.
+    #[default]
+    WithConnection,
+    /// In its own task. This is for requests that can take a long time, or that respond with a
+    /// stream.
+    Apart,
+    /// Immediately, or not at all. This is for refusals, which must not pile up because no share
+    /// pays for them. If the client has no room for the response, its stream is reset.
+    NowOrNever,
 }
 
 impl RequestStarter {
-    /// Gives the next request its own task. Use this for requests that can take a long time, or
-    /// that respond with a stream.
-    pub fn start_next_apart(&self) {
-        self.0.is_next_apart.store(true, Ordering::Relaxed);
+    /// Sets where the next request runs.
+    pub fn start_next(&self, start: Start) {
+        *self.0.next.lock() = start;
     }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestStarter {
     fn execute(&self, request: F) {
-        let request = while_read(request);
-        if self.0.is_next_apart.swap(false, Ordering::Relaxed) {
+        let start = std::mem::take(&mut *self.0.next.lock());
+        match start {
+            Start::WithConnection => self.0.own.lock().push(Box::pin(while_read(request))),
             #[expect(
                 clippy::disallowed_methods,
                 reason = "the task serves one request, and a failure ends its stream"
             )]
-            tokio::spawn(request);
-        } else {
-            self.0.own.lock().push(Box::pin(request));
+            Start::Apart => drop(tokio::spawn(while_read(request))),
+            Start::NowOrNever => request.now_or_never().unwrap_or(()),
         }
     }
 }
@@ -245,7 +259,7 @@ mod tests {
 
         let connection = async move {
             let (done, mut ended) = mpsc::unbounded_channel();
-            started.start_next_apart();
+            started.start_next(Start::Apart);
             for _ in 0..count {
                 let done = done.clone();
                 started.execute(async move {

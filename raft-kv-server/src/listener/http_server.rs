@@ -13,8 +13,9 @@ const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The maximum amount of unread data on one connection, in bytes. A new connection receives a
 /// smaller window if the open connections have already reserved most of the memory for windows.
 pub(super) const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
-/// The maximum amount of unsent data on one stream, in bytes.
-const SEND_BUFFER: usize = 128 * 1024;
+/// A stream's next frame is produced only while it has fewer unsent bytes than this. The fixed charge
+/// for the stream's request has to cover them.
+const SEND_BUFFER: usize = limits::UNCOUNTED_RESPONSE_BYTES;
 
 /// Returns an HTTP server with the client listener's limits. `executor` runs its HTTP/2 requests.
 pub fn http_builder<E>(executor: E) -> auto::Builder<E> {

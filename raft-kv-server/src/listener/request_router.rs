@@ -15,7 +15,7 @@ use raft_kv_grpc::write_coalescing::InFlight;
 use tonic::Status;
 use tower::ServiceExt;
 
-use super::connection_task::RequestStarter;
+use super::connection_task::{RequestStarter, Start};
 use super::context::{ClientSlots, ListenerContext};
 use super::own_services::Access;
 use super::small_frames::FrameMerger;
@@ -61,7 +61,7 @@ impl RequestRouter {
         let in_flight = self.in_flight.clone();
 
         // The frequent calls on keys bypass tonic and its layers.
-        if let (RequestTarget::Key(call), Ok(Some(memory))) = (target, &memory) {
+        if let (RequestTarget::Key(call), Ok(memory)) = (target, &memory) {
             let request = request.map(|body| self.frames.merge(body, memory));
             let request = memory.count_body(request, rpc.as_ref().map(Rpc::received));
             let keys = shared.keys.clone();
@@ -81,7 +81,7 @@ impl RequestRouter {
             });
         }
 
-        self.started.start_next_apart();
+        self.started.start_next(if memory.is_ok() { Start::Apart } else { Start::NowOrNever });
         request.extensions_mut().insert(self.certificate.clone());
         if request.version() < Version::HTTP_2 {
             request.extensions_mut().insert(self.http1.clone());
@@ -90,13 +90,7 @@ impl RequestRouter {
         let at_once = |response| Either::Right(ready(Ok(response)));
         let (response, memory) = match memory {
             Err(status) => (at_once(error_response(&status, is_grpc)), None),
-            Ok(None) => (
-                Either::Left(
-                    shared.pages.clone().oneshot(request.map(|_| axum::body::Body::empty())),
-                ),
-                None,
-            ),
-            Ok(Some(memory)) => {
+            Ok(memory) => {
                 let request = request.map(|body| self.frames.merge(body, &memory));
                 let request = memory.count(request, rpc.as_ref().map(Rpc::received));
                 let response = match self.service(target) {
@@ -145,7 +139,7 @@ impl RequestRouter {
         }
     }
 
-    /// Takes the memory for a request; `None` for a probe, which needs none.
+    /// Takes the memory for a request.
     ///
     /// Workers and streams have separate budgets, so that they cannot crowd out clients' short
     /// calls.
@@ -153,24 +147,23 @@ impl RequestRouter {
         &self,
         target: RequestTarget,
         request: &Request<Incoming>,
-    ) -> Result<Option<RequestMemory>, Status> {
+    ) -> Result<RequestMemory, Status> {
         let shared = &*self.shared;
         let caller = self.certificate.identity();
         let path = request.uri().path();
         let take = |budget| RequestMemory::take(budget, caller)?.with_headers(request.headers());
+        let take_reserved =
+            |budget| RequestMemory::take_reserved(budget, caller)?.with_headers(request.headers());
 
         if caller.role == Role::Worker {
             // A worker must be able to renew its certificate even if sessions take all memory.
             let is_renewal = target == RequestTarget::Certificates && !stays_open(path);
-            if is_renewal {
-                let memory = RequestMemory::take_reserved(&shared.worker_requests, caller)?;
-                return memory.with_headers(request.headers()).map(Some);
-            }
-            return take(&shared.worker_requests).map(Some);
+            let budget = &shared.worker_requests;
+            return if is_renewal { take_reserved(budget) } else { take(budget) };
         }
 
         match target {
-            RequestTarget::Pages if is_probe(path) => Ok(None),
+            RequestTarget::Pages if is_probe(path) => take_reserved(&shared.requests),
             RequestTarget::Grpc | RequestTarget::Certificates | RequestTarget::Pages
                 if stays_open(path) =>
             {
@@ -180,9 +173,9 @@ impl RequestRouter {
                 if is_new_connection && self.slots.memory.is_running_out() {
                     return Err(too_many_streams(caller.node, path));
                 }
-                take(&shared.streams).map(Some).map_err(|_| too_many_streams(caller.node, path))
+                take(&shared.streams).map_err(|_| too_many_streams(caller.node, path))
             }
-            _ => take(&shared.requests).map(Some),
+            _ => take(&shared.requests),
         }
     }
 }
@@ -228,8 +221,8 @@ fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     }
 }
 
-/// Whether a page is a health probe. These must always be served, because a member that fails a
-/// probe may be restarted.
+/// Whether a page is a health probe. These must be served even if other requests have taken their
+/// share, because a member that fails a probe may be restarted.
 fn is_probe(path: &str) -> bool {
     matches!(path.split('/').nth(1), Some("health" | "livez" | "readyz"))
 }

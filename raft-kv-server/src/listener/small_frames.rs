@@ -10,11 +10,15 @@
 //! buffer. After each poll, it copies the new small frames into one buffer per request. This buffer
 //! is charged to the caller, and its size is limited. Large frames are not read ahead, so flow
 //! control still slows down a client that uploads faster than the service reads.
+//!
+//! A connection reads nothing at all while its socket accepts no more data. Otherwise, a client that
+//! never reads could pile up responses that no request pays for, such as the refusals of its excess
+//! requests.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
@@ -53,6 +57,10 @@ struct ConnectionState {
     bytes_per_poll: usize,
     /// The number of bytes that the connection may still read during the current poll.
     bytes_left: AtomicUsize,
+    /// Whether a read was put off during the current poll, because `bytes_left` was 0.
+    has_deferred_read: AtomicBool,
+    /// Whether a write has had to wait for the client during the latest poll.
+    is_write_blocked: AtomicBool,
     /// The bodies that may have received new frames.
     woken_bodies: Mutex<Vec<Weak<Mutex<BodyState>>>>,
 }
@@ -63,6 +71,8 @@ impl FrameMerger {
         Self(Arc::new(ConnectionState {
             bytes_per_poll: window as usize / READS_PER_WINDOW,
             bytes_left: AtomicUsize::new(0),
+            has_deferred_read: AtomicBool::new(false),
+            is_write_blocked: AtomicBool::new(false),
             woken_bodies: Mutex::default(),
         }))
     }
@@ -103,11 +113,21 @@ impl FrameMerger {
         mut connection: Pin<&'a mut C>,
     ) -> impl Future<Output = C::Output> {
         poll_fn(move |context| {
-            self.0.bytes_left.store(self.0.bytes_per_poll, Ordering::Relaxed);
+            let state = &*self.0;
+            let was_write_blocked = state.is_write_blocked.swap(false, Ordering::Relaxed);
+            let allowance = if was_write_blocked { 0 } else { state.bytes_per_poll };
+            state.bytes_left.store(allowance, Ordering::Relaxed);
             let polled = connection.as_mut().poll(context);
 
+            // If a write is blocked, the socket wakes this task as soon as it has room again.
+            if state.has_deferred_read.swap(false, Ordering::Relaxed)
+                && !state.is_write_blocked.load(Ordering::Relaxed)
+            {
+                context.waker().wake_by_ref();
+            }
+
             // The list must not stay locked, because reading a body can wake another body.
-            let woken = std::mem::take(&mut *self.0.woken_bodies.lock());
+            let woken = std::mem::take(&mut *state.woken_bodies.lock());
             for body in woken.iter().filter_map(Weak::upgrade) {
                 body.lock().read_ahead();
             }
@@ -252,6 +272,14 @@ pub(super) struct LimitedReads<S> {
     connection: Arc<ConnectionState>,
 }
 
+impl<S> LimitedReads<S> {
+    /// Notes whether a write has to wait, and returns its result.
+    fn note_write<T>(&self, result: Poll<T>) -> Poll<T> {
+        self.connection.is_write_blocked.fetch_or(result.is_pending(), Ordering::Relaxed);
+        result
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for LimitedReads<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -260,7 +288,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedReads<S> {
     ) -> Poll<io::Result<()>> {
         let allowed = self.connection.bytes_left.load(Ordering::Relaxed);
         if allowed == 0 {
-            context.waker().wake_by_ref();
+            self.connection.has_deferred_read.store(true, Ordering::Relaxed);
             return Poll::Pending;
         }
 
@@ -286,7 +314,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedReads<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.note_write(result)
     }
 
     fn poll_write_vectored(
@@ -294,7 +323,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedReads<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        self.note_write(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -302,7 +332,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedReads<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let result = Pin::new(&mut self.stream).poll_flush(context);
+        self.note_write(result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

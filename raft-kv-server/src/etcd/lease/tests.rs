@@ -105,7 +105,7 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
 #[tokio::test]
 async fn concurrent_renewals_are_paid_from_the_share_of_their_caller() {
     let one = TestCluster::start().await;
-    let certificate = certificate_of(&one.node.client(), "app").await;
+    let certificate = one.enable_auth().await;
     let node = certificate.identity().node;
     let share = one.etcd.own_client().memory_pool().requests.clone();
 

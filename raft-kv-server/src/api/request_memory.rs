@@ -95,6 +95,7 @@ struct HeldMemory {
     /// Whether the body is a stream of messages. It never waits, because it would keep its turn.
     is_stream: bool,
     turn: Option<Arc<BodyTurn>>,
+    _counted_in: Option<Arc<()>>,
     /// Dropping this wakes the waiting bodies, so it must be declared after `share`.
     _complete: Option<BudgetShare<NodeId>>,
 }
@@ -169,6 +170,7 @@ impl RequestMemory {
             body: 0,
             is_stream: false,
             turn: None,
+            _counted_in: None,
             _complete: None,
         }))))
     }
@@ -176,6 +178,23 @@ impl RequestMemory {
     /// Returns a permit that keeps this memory.
     pub fn permit(&self) -> RequestPermit {
         RequestPermit::new(self.0.clone())
+    }
+
+    /// Keeps a clone of `counter` for as long as this memory is held.
+    #[must_use]
+    pub fn counted_in(self, counter: &Arc<()>) -> Self {
+        self.0.lock()._counted_in = Some(counter.clone());
+        self
+    }
+
+    /// Also takes the memory for a response of this many `bytes`, which does not go through the
+    /// response budget.
+    ///
+    /// # Errors
+    /// The same as for [`take`](Self::take).
+    pub fn add_response(&self, bytes: usize) -> Result<(), Status> {
+        let share = &mut self.0.lock().share;
+        if share.resize(share.amount() + bytes) { Ok(()) } else { Err(exhausted()) }
     }
 
     /// Also takes the memory for its headers.

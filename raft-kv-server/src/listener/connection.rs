@@ -93,6 +93,7 @@ pub(super) async fn serve(
         http1,
         used,
         slots,
+        open_requests: Arc::default(),
     };
     let current = Connection::new();
     let service =

@@ -88,9 +88,27 @@ pub(super) struct ListenerContext {
 /// A connection's share of the listener's limits. Dropping it releases that share.
 pub(super) struct ClientSlots {
     _slot: ConnectionSlot,
-    pub(super) memory: ConnectionMemory,
+    pub(super) memory: Mutex<ConnectionMemory>,
     /// Its part of the connections for workers, if it belongs to a worker.
     _worker_share: Option<BudgetShare<NodeId>>,
+}
+
+impl ClientSlots {
+    /// Charges the connection for having this many `requests` open at once. Returns `false` if its
+    /// address has used up its share.
+    ///
+    /// The charge never shrinks, because neither do the tables in which h2 keeps the streams.
+    pub(super) fn make_room_for(&self, requests: usize) -> bool {
+        /// The number of requests that the fixed charge for a connection covers.
+        const INCLUDED_REQUESTS: usize = 64;
+        /// The size of a request in h2's tables, in bytes.
+        const TABLE_BYTES: usize = 256;
+
+        let Some(excess) = requests.checked_sub(INCLUDED_REQUESTS) else { return true };
+        let charge = limits::CLIENT_CONNECTION_BYTES + excess * TABLE_BYTES;
+        let mut memory = self.memory.lock();
+        charge <= memory.amount() || memory.resize(charge)
+    }
 }
 
 impl ListenerContext {
@@ -133,7 +151,7 @@ impl ListenerContext {
         };
 
         if peer.role != Role::Worker {
-            return Ok(ClientSlots { _slot: slot, memory, _worker_share: None });
+            return Ok(ClientSlots { _slot: slot, memory: memory.into(), _worker_share: None });
         }
 
         // Limit each worker's connections. Each connection lengthens the pause between two checks
@@ -146,6 +164,6 @@ impl ListenerContext {
                 "there are too many connections of workers, or too many of this one",
             ));
         }
-        Ok(ClientSlots { _slot: slot, memory, _worker_share: worker_share })
+        Ok(ClientSlots { _slot: slot, memory: memory.into(), _worker_share: worker_share })
     }
 }

@@ -22,6 +22,7 @@ use super::small_frames::FrameMerger;
 use super::socket::Protocols;
 use crate::api::request_memory::{RequestMemory, ResponseBody, until_sent};
 use crate::api::response_budget::Http1Connection;
+use crate::api::status::text;
 use crate::etcd::key_calls::KeyCall;
 use crate::gateway;
 use crate::orchestrator::worker::permission_denied;
@@ -40,6 +41,9 @@ pub(super) struct RequestRouter {
     /// Whether the client has sent a request.
     pub(super) used: Arc<AtomicBool>,
     pub(super) slots: ClientSlots,
+    /// The memory of each request holds a clone, so the reference count is the number of open
+    /// requests.
+    pub(super) open_requests: Arc<()>,
 }
 
 impl RequestRouter {
@@ -56,7 +60,12 @@ impl RequestRouter {
         let rpc = if is_counted { shared.metrics.rpcs.begin(request.uri().path()) } else { None };
         #[cfg(feature = "otlp")]
         let trace = shared.tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
-        let memory = self.take_memory(target, &request);
+        self.frames.count_request();
+        let memory = if self.slots.make_room_for(Arc::strong_count(&self.open_requests)) {
+            self.take_memory(target, &request).map(|memory| memory.counted_in(&self.open_requests))
+        } else {
+            Err(Status::unavailable(text::TOO_MANY_REQUESTS))
+        };
         self.used.store(true, Ordering::Relaxed);
         let in_flight = self.in_flight.clone();
 
@@ -170,7 +179,7 @@ impl RequestRouter {
                 // Clients that open a connection for each stream would otherwise use up all
                 // connections of their address, and leave none for short requests.
                 let is_new_connection = !self.used.load(Ordering::Relaxed);
-                if is_new_connection && self.slots.memory.is_running_out() {
+                if is_new_connection && self.slots.memory.lock().is_running_out() {
                     return Err(too_many_streams(caller.node, path));
                 }
                 take(&shared.streams).map_err(|_| too_many_streams(caller.node, path))

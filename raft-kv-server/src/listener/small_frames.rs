@@ -11,9 +11,9 @@
 //! is charged to the caller, and its size is limited. Large frames are not read ahead, so flow
 //! control still slows down a client that uploads faster than the service reads.
 //!
-//! A connection reads nothing at all while its socket accepts no more data. Otherwise, a client that
-//! never reads could pile up responses that no request pays for, such as the refusals of its excess
-//! requests.
+//! A connection also stops reading once it has started many requests without being able to write a
+//! byte. Otherwise, a client that never reads could pile up responses that no request pays for, such
+//! as the refusals of its excess requests.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -46,6 +46,10 @@ const MAX_MERGED_BYTES: usize = 1024 * 1024;
 /// frame size.
 const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
+/// The number of requests that a connection starts while its socket accepts no data. A client on a
+/// slow link must still be able to send requests, such as lease renewals, behind a large response.
+const MAX_REQUESTS_WHILE_BLOCKED: usize = 128;
+
 /// The next frame of a body, an error, or `None` at the end of the body.
 type BodyItem = Option<Result<Frame<Bytes>, hyper::Error>>;
 
@@ -61,8 +65,18 @@ struct ConnectionState {
     has_deferred_read: AtomicBool,
     /// Whether a write has had to wait for the client during the latest poll.
     is_write_blocked: AtomicBool,
+    /// The number of requests that have started since the socket last accepted data.
+    requests_since_write: AtomicUsize,
     /// The bodies that may have received new frames.
     woken_bodies: Mutex<Vec<Weak<Mutex<BodyState>>>>,
+}
+
+impl ConnectionState {
+    /// Whether the client has to read some responses before any more of its requests are read.
+    fn is_held_back(&self) -> bool {
+        self.is_write_blocked.load(Ordering::Relaxed)
+            && self.requests_since_write.load(Ordering::Relaxed) >= MAX_REQUESTS_WHILE_BLOCKED
+    }
 }
 
 impl FrameMerger {
@@ -73,6 +87,7 @@ impl FrameMerger {
             bytes_left: AtomicUsize::new(0),
             has_deferred_read: AtomicBool::new(false),
             is_write_blocked: AtomicBool::new(false),
+            requests_since_write: AtomicUsize::new(0),
             woken_bodies: Mutex::default(),
         }))
     }
@@ -80,6 +95,11 @@ impl FrameMerger {
     /// Wraps the connection's socket, which can then be read only within [`drive`](Self::drive).
     pub(super) fn limit_reads<S>(&self, stream: S) -> LimitedReads<S> {
         LimitedReads { stream, connection: self.0.clone() }
+    }
+
+    /// Notes that the connection has started a request.
+    pub(super) fn count_request(&self) {
+        self.0.requests_since_write.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Wraps the body of a new request. Its buffer is charged to the same budget as `memory`.
@@ -114,15 +134,13 @@ impl FrameMerger {
     ) -> impl Future<Output = C::Output> {
         poll_fn(move |context| {
             let state = &*self.0;
-            let was_write_blocked = state.is_write_blocked.swap(false, Ordering::Relaxed);
-            let allowance = if was_write_blocked { 0 } else { state.bytes_per_poll };
+            let allowance = if state.is_held_back() { 0 } else { state.bytes_per_poll };
+            state.is_write_blocked.store(false, Ordering::Relaxed);
             state.bytes_left.store(allowance, Ordering::Relaxed);
             let polled = connection.as_mut().poll(context);
 
-            // If a write is blocked, the socket wakes this task as soon as it has room again.
-            if state.has_deferred_read.swap(false, Ordering::Relaxed)
-                && !state.is_write_blocked.load(Ordering::Relaxed)
-            {
+            // A connection that is held back is woken as soon as its socket has room again.
+            if state.has_deferred_read.swap(false, Ordering::Relaxed) && !state.is_held_back() {
                 context.waker().wake_by_ref();
             }
 
@@ -273,10 +291,18 @@ pub(super) struct LimitedReads<S> {
 }
 
 impl<S> LimitedReads<S> {
-    /// Notes whether a write has to wait, and returns its result.
-    fn note_write<T>(&self, result: Poll<T>) -> Poll<T> {
+    /// Notes whether a write or a flush has to wait, and returns its result.
+    fn note_wait<T>(&self, result: Poll<T>) -> Poll<T> {
         self.connection.is_write_blocked.fetch_or(result.is_pending(), Ordering::Relaxed);
         result
+    }
+
+    /// Like [`note_wait`](Self::note_wait), and also notes whether the socket has accepted data.
+    fn note_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if result.is_ready() {
+            self.connection.requests_since_write.store(0, Ordering::Relaxed);
+        }
+        self.note_wait(result)
     }
 }
 
@@ -333,7 +359,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedReads<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(context);
-        self.note_write(result)
+        self.note_wait(result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

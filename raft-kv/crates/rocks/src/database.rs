@@ -179,8 +179,12 @@ impl DatabaseSetup {
         // Preallocated space would count against a small disk long before it holds any data.
         options.set_manifest_preallocation_size(64 << 10);
         options.set_max_manifest_file_size(MANIFEST_REWRITE_BYTES);
+
+        // A sync of the Raft log waits for everything that is already on its way to the disk. In the
+        // strict mode, a flush or compaction therefore waits for each part before it sends the next.
         options.set_bytes_per_sync(1 << 20);
-        options
+        let strict_mode = "strict_bytes_per_sync=true";
+        options.get_options_from_string(strict_mode).expect("RocksDB knows the option")
     }
 
     fn tables(&self, merges: Merges) -> impl Iterator<Item = ColumnFamilyDescriptor> {

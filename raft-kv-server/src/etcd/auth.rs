@@ -10,8 +10,7 @@ use raft_kv::auth::{
     PermissionKind as Kind, hash_password,
 };
 use raft_kv::limits::RESERVED_PAGE_BYTES;
-use raft_kv::serving::AdminAction;
-use raft_kv::serving::RequestPermit;
+use raft_kv::serving::{AdminAction, RequestPermit};
 use raft_kv::{Error, Header, KeyRange, LocalMember, Rejection};
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;

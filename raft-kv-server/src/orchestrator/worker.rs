@@ -10,8 +10,7 @@ use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
 };
 use raft_kv::orchestration::{self, Orchestrator, SystemClock};
-use raft_kv::serving::RequestPermit;
-use raft_kv::serving::{ClientCertificate, LogLimit, NextRound, RoundResult};
+use raft_kv::serving::{ClientCertificate, LogLimit, NextRound, RequestPermit, RoundResult};
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;
 use raft_kv_grpc::raftkv::session_response::Payload as ManagerMessage;

@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::callers::{Caller, Callers};
-use super::{KEY, VALUE_BYTES};
+use super::traffic::{KEY, VALUE_BYTES};
 use crate::memory::requests::text;
 
 /// The descriptors of everything that the client port serves.

@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::grpc_calls::{GrpcCall, Messages};
-use super::{Manner, PAUSE};
+use super::traffic::{Manner, RECONNECT_PAUSE};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -60,7 +60,7 @@ pub fn start(call: &GrpcCall, manner: Manner) -> JoinSet<()> {
         senders.spawn(async move {
             // The member may close or refuse any connection.
             while send_flood(&call, manner, source).await.is_err() {
-                sleep(PAUSE).await;
+                sleep(RECONNECT_PAUSE).await;
             }
         });
     }

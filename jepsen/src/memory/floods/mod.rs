@@ -9,6 +9,7 @@ mod callers;
 mod grpc_calls;
 mod http2;
 mod quic;
+mod traffic;
 mod usage;
 
 use std::convert::Infallible;
@@ -27,6 +28,7 @@ use tonic::transport::Channel;
 use self::callers::Callers;
 use self::grpc_calls::GrpcCall;
 use self::quic::QuicCall;
+use self::traffic::{KEY, Manner, VALUE_BYTES};
 use self::usage::Usage;
 use super::requests::{message, random_value, text};
 use super::{MAX_PEAK_BYTES, SERVING, take_peak};
@@ -38,12 +40,6 @@ pub const NAME: &str = "floods";
 /// The description that `--list-suites` prints.
 pub const ABOUT: &str = "a member with 256 MiB is flooded with each call in turn: 3 members";
 
-/// The key that the floods read, write and watch. It is also the name of everything else that they
-/// refer to. Its length makes it a well-formed token secret, which a member has to look up.
-const KEY: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
-/// The size of a value, in bytes. A response with one value is too small for the response budget.
-const VALUE_BYTES: usize = 3000;
-
 /// The members that are paused to take the quorum away.
 const OTHER_MEMBERS: [usize; 2] = [1, 2];
 /// A flood continues for as long as the member grows by this many bytes in each [`ROUND`].
@@ -53,19 +49,6 @@ const ROUND: Duration = Duration::from_millis(250);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two requests of the well-behaved client, and between two measurements.
 const PAUSE: Duration = Duration::from_millis(30);
-
-/// What a caller does with the requests that it sends.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Manner {
-    /// It reads the responses.
-    Completed,
-    /// It cancels each request as soon as the member has received it.
-    Cancelled,
-    /// It keeps the requests open, and uses flow control to refuse their responses.
-    Unread,
-    /// It allows the member to send any amount, but never reads from its TCP socket.
-    UnreadSocket,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quorum {

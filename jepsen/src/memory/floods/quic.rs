@@ -1,6 +1,7 @@
 //! Lists the requests of the member port, and sends a flood of them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
@@ -11,13 +12,15 @@ use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
 use raft_kv_types::codec::Wire;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::callers::{Caller, Callers};
-use super::{KEY, Manner, PAUSE};
+use super::traffic::{KEY, Manner, RECONNECT_PAUSE};
 
 /// The number of requests that a connection keeps open, if the member allows that many.
 const OPEN_REQUESTS: usize = 2000;
+/// How long a connection with cancelled requests stays open.
+const CANCELLED_CONNECTION_TIME: Duration = Duration::from_millis(30);
 
 /// A request on the member port from one caller. Workers cannot connect to this port.
 #[derive(Clone)]
@@ -62,7 +65,7 @@ pub fn start(call: &QuicCall, manner: Manner) -> JoinSet<()> {
             loop {
                 // The member may close or refuse any connection.
                 if send_flood(&call, manner).await.is_err() {
-                    sleep(PAUSE).await;
+                    sleep(RECONNECT_PAUSE).await;
                 }
             }
         });
@@ -105,7 +108,7 @@ async fn send_flood(
                     tokio::task::yield_now().await;
                 }
             };
-            tokio::time::timeout(PAUSE, requests).await.unwrap_or(Ok(()))
+            timeout(CANCELLED_CONNECTION_TIME, requests).await.unwrap_or(Ok(()))
         }
         Manner::Unread | Manner::UnreadSocket => {
             let mut unread = Vec::new();

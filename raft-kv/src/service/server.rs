@@ -188,7 +188,7 @@ async fn respond(
 
     // A read can be repeated, so it releases its response while it waits, and then runs again.
     drop(frame);
-    let turn = stream.reserve(bytes).await;
+    let turn = stream.reserve(bytes).await?;
     let frame = encode_response(stream, Box::pin(carry_out(service, stream, call, None)).await);
     stream.send_reserved(frame, turn).await
 }
@@ -285,7 +285,8 @@ async fn serve_watch(
             None if bytes > UNCOUNTED_RESPONSE_BYTES && watch.put_back() => {
                 // The batch is read again after the wait, and may have grown by then.
                 drop(frame);
-                reserved = Some(stream.reserve(bytes.max(WATCH_BATCH_BYTES)).await);
+                let Ok(turn) = stream.reserve(bytes.max(WATCH_BATCH_BYTES)).await else { return };
+                reserved = Some(turn);
                 continue;
             }
             None => stream.send(frame).await,

@@ -264,9 +264,19 @@ impl RequestStream {
     }
 
     /// Waits for the memory for a response of `bytes` bytes. Cancel safe.
-    pub async fn reserve(&self, bytes: usize) -> Turn {
+    ///
+    /// # Errors
+    /// [`Unknown::ConnectionLost`] if the client is gone, or has stopped reading.
+    pub async fn reserve(&self, bytes: usize) -> Result<Turn, Error> {
         let node = self.identity.map(|peer| peer.node);
-        self.pool.responses(bytes).turn(node, bytes + SENT_FRAME_OVERHEAD_BYTES).await
+        let turn = self.pool.responses(bytes).turn(node, bytes + SENT_FRAME_OVERHEAD_BYTES);
+
+        // A closed connection keeps its unsent responses until all of its streams are dropped, so
+        // this stream could otherwise wait forever for the memory that it keeps in use itself.
+        tokio::select! {
+            turn = turn => Ok(turn),
+            () = self.stopped() => Err(Error::Unknown(Unknown::ConnectionLost)),
+        }
     }
 
     /// Sends one response. Waits if there is no memory for it, or if the client reads too slowly.
@@ -288,7 +298,7 @@ impl RequestStream {
             return Err(self.abort());
         }
 
-        let turn = self.reserve(len).await;
+        let turn = self.reserve(len).await?;
         self.charge(charged)?;
         self.send_reserved(frame, turn).await
     }

@@ -18,6 +18,7 @@ use raft_kv_types::{NodeId, WatchRequest};
 use tokio::sync::oneshot;
 
 use crate::limits::WATCH_BATCH_BYTES;
+use crate::runtime::request_permit::RequestPermit;
 use crate::runtime::{NodeRuntime, OnFound};
 
 /// The maximum number of watchers that one read serves.
@@ -166,8 +167,7 @@ impl HistoryReader {
         let state = runtime.state().clone();
         let turn = runtime.watches().reads.turn(node, 1).await;
 
-        let read = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+        let read = RequestPermit::current().and(turn).spawn_blocking(move || {
             state.view(|view| matches.read(view, wanted, WATCH_BATCH_BYTES))
         });
         let chunk = read.await.map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
@@ -187,23 +187,20 @@ impl HistoryReader {
         };
         let requests = self.queue.iter().take(READ_WATCHERS).map(request).collect();
 
-        let (sender, reading) = oneshot::channel();
+        let (mut sender, reading) = oneshot::channel();
         self.reading = Some(reading);
         let watches = runtime.watches().clone();
         let state = runtime.state().clone();
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the task performs one read, and its watch waits for the result"
-        )]
-        tokio::spawn(async move {
-            let turn = watches.reads.turn(node, 1).await;
-            if !sender.is_closed() {
-                tokio::task::spawn_blocking(move || {
-                    let _turn = turn;
-                    // The stream may be gone.
-                    let _ = sender.send(state.view(|view| read_chunks(view, requests)));
-                });
-            }
+        RequestPermit::current().spawn(async move {
+            let turn = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                turn = watches.reads.turn(node, 1) => turn,
+            };
+            RequestPermit::current().and(turn).spawn_blocking(move || {
+                // The stream may be gone.
+                let _ = sender.send(state.view(|view| read_chunks(view, requests)));
+            });
         });
     }
 }

@@ -4,7 +4,7 @@
 pub mod policy;
 mod requests;
 mod responses;
-#[cfg(any(test, feature = "test-hooks"))]
+#[cfg(any(test, feature = "samples"))]
 pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};

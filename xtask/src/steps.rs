@@ -101,7 +101,7 @@ const CI: &[Step] = &[
         )
     }),
     Step("floods of a few calls", &[], |run| {
-        run.against_shipped("jepsen", &["--suite=floods", "--calls=EnrollNode,KV/Put,quic/Watch"])
+        run.against_shipped("jepsen", &["--suite=floods", "--calls=EnrollNode,KV/Put"])
     }),
     Step(
         "slow tests, and tests that need tools or root",

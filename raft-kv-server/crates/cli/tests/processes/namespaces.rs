@@ -3,8 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::run;
-
 /// The environment variable with a temporary directory, which is set when the test runs the second time.
 const DIR_VARIABLE: &str = "RAFT_KV_TEST_NAMESPACE_DIR";
 
@@ -39,9 +37,11 @@ fn run_in_namespace(name: &str, namespace: &str, setup: &str, test: impl FnOnce(
         .args(["--exact", name, "--include-ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir.path());
 
-    let output = run(command, &[]);
+    // Each wait inside the test has its own time limit. The whole test can take longer than that
+    // limit while other tests share the machine.
+    let output = command.output().expect("unshare can be started");
     assert!(
-        output.code == Some(0) && output.stdout.contains("1 passed"),
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),
         "this needs `unshare --user --map-root-user {namespace}` from util-linux, and a test called \
          {name}: {output:?}"
     );

@@ -194,11 +194,19 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
         });
 
         member.cli(&["del", "big/", "--prefix"]).assert_success();
-        // The history may keep the deleted values only as far as the disk has room for them.
-        wait_until("the space is free", || {
-            member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(160 << 20)
+        wait_until("the disk has room again", || !is_disk_low(&member));
+        // A member frees the rest of the space only once it needs it. These keys do not fit unless
+        // the files and the history let go of the deleted values.
+        crate::process::with_client(&member.data_dir, None, async |client| {
+            for number in 0..120 {
+                let put = async {
+                    while client.put(format!("new/{number:04}"), value.clone()).await.is_err() {
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                };
+                tokio::time::timeout(test_kit::LIMIT, put).await.expect("the space is reused");
+            }
         });
-        crate::process::wait_for_success("writes continue", || member.cli(&["put", "k", "v"]));
 
         let info = member.cli(&["status"]).json();
         assert!((1..160 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");

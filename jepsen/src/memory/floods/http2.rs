@@ -216,7 +216,8 @@ impl Connection {
     }
 }
 
-/// Reads and discards the member's frames, and counts those that the sender waits for.
+/// Reads and discards the member's frames. It counts the window updates, ping responses and closed
+/// streams, because the sender waits for them.
 async fn read_frames(
     incoming: ReadHalf<TlsStream<TcpStream>>,
     progress: watch::Sender<Received>,

@@ -256,7 +256,7 @@ impl Bystander {
         Ok(Self { channel, client: directory.connect(&[SERVING]).await? })
     }
 
-    /// Sends requests until this future is dropped, and notes the first one that fails.
+    /// Sends requests until this future is dropped, and records the first failure.
     async fn keep_asking(&self, quorum: Quorum, failure: &mut Option<String>) -> Infallible {
         loop {
             if let Err(why) = self.ask(quorum).await {

@@ -266,7 +266,7 @@ impl RequestStream {
     /// Waits for the memory for a response of `bytes` bytes. Cancel safe.
     ///
     /// # Errors
-    /// [`Unknown::ConnectionLost`] if the client is gone, or has stopped reading.
+    /// [`Unknown::ConnectionLost`] if the client has closed the connection or cancelled the request.
     pub async fn reserve(&self, bytes: usize) -> Result<Turn, Error> {
         let node = self.identity.map(|peer| peer.node);
         let turn = self.pool.responses(bytes).turn(node, bytes + SENT_FRAME_OVERHEAD_BYTES);

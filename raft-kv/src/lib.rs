@@ -408,7 +408,7 @@ pub mod unix_time {
 pub mod serving {
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, LiveTrust, MemoryPool,
-        ResponseQueue, Turn, log_panic, run_handshake, source_of,
+        ResponseQueue, Turn, log_panic, run_handshake, source_of, with_reservation,
     };
     pub use raft_kv_net::{
         ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError, HttpsPeer,

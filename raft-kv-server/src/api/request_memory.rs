@@ -26,7 +26,7 @@ use raft_kv::limits::{
     MAX_ITEM_PARTS, MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES,
     REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES,
 };
-use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, RequestPermit};
+use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, RequestPermit, with_reservation};
 use raft_kv::{NodeId, Role};
 use raft_kv_grpc::json::count_values;
 use tokio::sync::Semaphore;
@@ -452,19 +452,6 @@ enum ResponseContent {
     Other(Body),
 }
 
-/// Data that the transport has taken but not written yet. It can stay in the transport's buffer long
-/// after its body was dropped, so it keeps the permit.
-struct UnsentData {
-    data: Bytes,
-    _permit: RequestPermit,
-}
-
-impl AsRef<[u8]> for UnsentData {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
-}
-
 impl ResponseBody {
     fn new(content: ResponseContent) -> Self {
         Self { content, rpc: None, permit: RequestPermit::default() }
@@ -515,8 +502,7 @@ impl http_body::Body for ResponseBody {
             rpc.sent(frame);
         }
 
-        let with_permit =
-            |data| Bytes::from_owner(UnsentData { data, _permit: this.permit.clone() });
+        let with_permit = |data| with_reservation(data, this.permit.clone());
         Poll::Ready(frame.map(|frame| Ok(frame?.map_data(with_permit))))
     }
 

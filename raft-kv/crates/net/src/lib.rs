@@ -80,7 +80,7 @@ pub use fair_share::{BudgetShare, FairBudget, FairQueue, Turn};
 pub use handshakes::{KnownSources, run_handshake, source_of};
 pub use https::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 pub use live_trust::{LiveTrust, SeenCertificate};
-pub use memory_pool::{ConnectionMemory, MemoryPool, PoolSizes, ResponseQueue};
+pub use memory_pool::{ConnectionMemory, MemoryPool, PoolSizes, ResponseQueue, with_reservation};
 pub use peer_proof::{KeyPairFiles, PeerCertificates, PeerProver};
 pub use peer_traffic::PeerTraffic;
 pub use peers::{FramePriority, PeerEvent, PeerNet};

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use raft_kv_types::{NodeId, Role};
 
 use crate::fair_share::{BudgetShare, FairBudget, FairQueue};
@@ -73,6 +74,23 @@ pub type ConnectionMemory = BudgetShare<ConnectionOwner>;
 
 /// A queue for the bytes of responses. Its callers are nodes, or `None` for this process.
 pub type ResponseQueue = FairQueue<Option<NodeId>>;
+
+/// Attaches `reservation` to `data`, so that it is released only when the data is freed. A transport
+/// can keep unsent data long after the request that produced it has ended.
+pub fn with_reservation(data: Bytes, reservation: impl Send + 'static) -> Bytes {
+    struct Reserved<R> {
+        data: Bytes,
+        _reservation: R,
+    }
+
+    impl<R> AsRef<[u8]> for Reserved<R> {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+
+    Bytes::from_owner(Reserved { data, _reservation: reservation })
+}
 
 /// The memory for connections, requests and responses. All amounts are in bytes.
 #[derive(Debug)]

@@ -27,7 +27,7 @@ use crate::limits::{
     UNCOUNTED_RESPONSE_BYTES,
 };
 use crate::live_trust::LiveTrust;
-use crate::memory_pool::MemoryPool;
+use crate::memory_pool::{MemoryPool, with_reservation};
 use crate::tls::VerifiedPeer;
 
 /// The memory that QUIC needs for an unacknowledged frame in addition to its content, in bytes.
@@ -124,18 +124,6 @@ pub struct RequestStream {
     removals: Option<Arc<LiveTrust>>,
     pool: Arc<MemoryPool>,
     connection: Arc<RegisteredConnection>,
-}
-
-/// A response, together with the reservation that is released when its bytes are freed.
-struct ReservedFrame<R> {
-    frame: Bytes,
-    _reservation: R,
-}
-
-impl<R> AsRef<[u8]> for ReservedFrame<R> {
-    fn as_ref(&self) -> &[u8] {
-        &self.frame
-    }
 }
 
 impl RequestStream {
@@ -336,8 +324,7 @@ impl RequestStream {
         }
 
         let prefix = length_prefix(&frame);
-        let mut chunks =
-            [prefix, Bytes::from_owner(ReservedFrame { frame, _reservation: reservation })];
+        let mut chunks = [prefix, with_reservation(frame, reservation)];
         let mut rest = &mut chunks[..];
         let mut last_progress = Instant::now();
 

@@ -12,8 +12,8 @@ use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyRange, NodeId,
-    PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
+    Annotation, CaRequest, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyRange,
+    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
 };
 
 use super::context::{Service, needs_connection};
@@ -35,6 +35,9 @@ use crate::service::handlers::{
     history, info, leases, maintenance, quota, retention, rollback_points,
 };
 use crate::service::start::gate::wait_for_voters;
+
+/// The charge for a request that opens its own connections to other members, in bytes.
+const MEMBER_CONNECTIONS_BYTES: usize = 1024 * 1024;
 
 impl Service {
     /// Serves a request on behalf of a caller, from queueing it to writing its audit line.
@@ -111,6 +114,11 @@ impl Service {
         match call {
             Request::LeaseKeepAlive(_) => (&self.renewals, 0),
             Request::Command { command, .. } => (&self.requests, command.size()),
+            Request::AskLeader
+            | Request::MemberRemove { force: false, .. }
+            | Request::Trust(CaRequest::PurgePlan { .. } | CaRequest::Purge(_)) => {
+                (&self.requests, MEMBER_CONNECTIONS_BYTES)
+            }
             _ => (&self.requests, 0),
         }
     }

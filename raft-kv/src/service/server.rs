@@ -148,6 +148,11 @@ async fn receive_request(
                     frame_bytes + (count_parts(txn) * REQUEST_ITEM_BYTES).min(max_charge),
                 )?;
             }
+            Request::Watch { with_authors: true, .. } => {
+                // Such a watch cannot put a batch back while it waits for memory to send it.
+                stream.charge(frame_bytes + WATCH_BATCH_BYTES)?;
+                stream.keep_open()?;
+            }
             Request::Watch { .. } | Request::Trust(CaRequest::Watch) | Request::Backup { .. } => {
                 stream.keep_open()?;
             }

@@ -1,26 +1,18 @@
 //! Requests to the certificate authority.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use raft_kv_formats::messages::ServiceResult;
-use raft_kv_net::FairQueue;
 use raft_kv_pki as pki;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, NodeId};
-use tokio::sync::Semaphore;
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
 
 use super::renewals::no_certificate;
 use crate::ca::data_keys::UnlockKeyInStatus;
 use crate::member::clock::now_seconds;
 use crate::service::access::origin::RequestOrigin;
 use crate::service::context::{Service, needs_connection};
-
-/// Lets each caller of each member plan one purge at a time. A plan connects to all members, which
-/// takes far more memory than a request is charged.
-static PURGE_PLANS: LazyLock<FairQueue<(NodeId, Option<NodeId>)>> =
-    LazyLock::new(|| FairQueue::new(Semaphore::MAX_PERMITS, 1));
 
 impl Service {
     /// Handles a request to the certificate authority. Certificate renewals and the stream of
@@ -60,9 +52,6 @@ impl Service {
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
 
             CaRequest::PurgePlan { purge, root } => {
-                let mut time_left = timeout;
-                let turn = PURGE_PLANS.turn((self.member.me, origin.node), 1);
-                let _turn = origin.queue(&mut time_left, turn).await?;
                 CaResponse::Purge(ca.plan_purge(&purge, root).await?.into())
             }
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),

@@ -19,7 +19,7 @@ pub use restored::RestoredCluster;
 use test_kit::{LIMIT, Process, Signal, await_voters, free_addr, string_field};
 
 use crate::clock::Clock;
-use crate::disk::Disk;
+use crate::disk::{Disk, WriteLimit};
 use crate::limits::{CgroupLimit, LimitedResource};
 use crate::machine::Machine;
 use crate::network::{ETCD_PORT, Network, PORT};
@@ -515,6 +515,9 @@ impl Cluster {
         if let Some(machine) = machine {
             eprintln!("jepsen: {} has {machine}", self.members[index].name);
             self.disk(index)?.set_other_files(machine.free_bytes)?;
+            if let Some(rate) = machine.disk_bytes_per_second {
+                self.disk(index)?.throttle(WriteLimit::Bytes, rate)?;
+            }
             self.network()?.limit_link(index, machine.link_bits_per_second)?;
         }
         self.start_new(index, options, token)?;

@@ -22,20 +22,45 @@ const SHUTDOWN: &str = r#"open(my $f, "<", $ARGV[0]) or die "$!\n"; my $how = pa
 const FLUSH: &str = "0";
 /// The flag that writes nothing more, not even the file system's journal.
 const NO_FLUSH: &str = "2";
-/// Write limits of the root control group. The per-group limits of newer kernels can't throttle all
-/// users of a disk.
-const WRITE_LIMITS_FILE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
+/// The rate that removes a limit.
+const UNLIMITED: u64 = 0;
 /// How long a disk may stay busy before unmounting it fails.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A limit on the speed of a disk's writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteLimit {
+    /// Write operations per second.
+    Operations,
+    /// Bytes per second.
+    Bytes,
+}
+
+impl WriteLimit {
+    /// The file with these limits in the root control group. The per-group limits of newer kernels
+    /// can't throttle all users of a disk.
+    fn file(self) -> &'static str {
+        match self {
+            Self::Operations => "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device",
+            Self::Bytes => "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device",
+        }
+    }
+
+    /// Whether this machine supports the limit.
+    pub fn is_supported(self) -> bool {
+        Path::new(self.file()).exists()
+    }
+}
 
 /// A disk. Dropping it unmounts it.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
     mount: PathBuf,
-    mounted: bool,
-    /// The device number (`major:minor`) while the disk is throttled.
-    slowed: Option<String>,
+    /// The number of its loop device, as `major:minor`, while it is mounted.
+    device: Option<String>,
+    /// The limits that are set, each with its rate per second.
+    limits: Vec<(WriteLimit, u64)>,
 }
 
 impl Disk {
@@ -51,8 +76,12 @@ impl Disk {
         // Members run as root here, but must not get the blocks that ext4 reserves for root.
         run("/usr/sbin/mkfs.ext4", &["-q", "-F", "-m0", &text(image)])?;
 
-        let mut disk =
-            Self { image: image.to_owned(), mount: mount.to_owned(), mounted: false, slowed: None };
+        let mut disk = Self {
+            image: image.to_owned(),
+            mount: mount.to_owned(),
+            device: None,
+            limits: Vec::new(),
+        };
         disk.mount()?;
 
         // The ioctl is sent to this file. A directory that stays open would keep the disk busy.
@@ -72,8 +101,11 @@ impl Disk {
 
     fn mount(&mut self) -> Result<(), String> {
         run("mount", &["-o", "loop,noatime", &text(&self.image), &text(&self.mount)])?;
-        self.mounted = true;
-        Ok(())
+        let metadata = fs::metadata(&self.mount);
+        let number = metadata.map_err(|error| format!("{}: {error}", self.mount.display()))?.dev();
+        self.device = Some(format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
+
+        self.limits.iter().try_for_each(|(limit, rate)| self.set_rate(*limit, *rate))
     }
 
     /// Cuts the power: unsynced data is lost, and nothing more is written.
@@ -162,33 +194,40 @@ impl Disk {
         self.mount.join("filler")
     }
 
-    /// Limits the disk to this many writes per second.
+    /// Limits the disk's writes to `rate` operations or bytes per second. The limit also applies
+    /// after a [remount](Self::remount).
     ///
     /// # Errors
     /// The machine does not support such limits.
-    pub fn throttle(&mut self, writes: u32) -> Result<(), String> {
-        let failed = |error: std::io::Error| {
-            format!(
-                "slow disks need the blkio controller of cgroup v1: {WRITE_LIMITS_FILE}: {error}; \
-                 exclude them with --nemesis"
-            )
-        };
-
-        let number = fs::metadata(&self.mount).map_err(failed)?.dev();
-        let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-        fs::write(WRITE_LIMITS_FILE, format!("{device} {writes}")).map_err(failed)?;
-        self.slowed = Some(device);
+    pub fn throttle(&mut self, limit: WriteLimit, rate: u64) -> Result<(), String> {
+        self.set_rate(limit, rate)?;
+        self.limits.push((limit, rate));
         Ok(())
     }
 
-    /// Removes the write limit.
+    /// Removes a limit.
     ///
     /// # Errors
     /// The kernel rejected the request.
-    pub fn unthrottle(&mut self) -> Result<(), String> {
-        let Some(device) = self.slowed.take() else { return Ok(()) };
-        fs::write(WRITE_LIMITS_FILE, format!("{device} 0"))
-            .map_err(|error| format!("{WRITE_LIMITS_FILE}: {error}"))
+    pub fn unthrottle(&mut self, limit: WriteLimit) -> Result<(), String> {
+        self.limits.retain(|(other, _)| *other != limit);
+        self.set_rate(limit, UNLIMITED)
+    }
+
+    fn set_rate(&self, limit: WriteLimit, rate: u64) -> Result<(), String> {
+        let Some(device) = &self.device else { return Ok(()) };
+        fs::write(limit.file(), format!("{device} {rate}")).map_err(|error| {
+            format!(
+                "slow disks need the blkio controller of cgroup v1: {}: {error}; exclude them with \
+                 --nemesis",
+                limit.file()
+            )
+        })
+    }
+
+    /// Takes the limits off the loop device, which another disk may use next.
+    fn release_device(&self) -> Result<(), String> {
+        self.limits.iter().try_for_each(|(limit, _)| self.set_rate(*limit, UNLIMITED))
     }
 
     /// Unmounts the disk and mounts it again. None of its files may be open.
@@ -214,21 +253,23 @@ impl Disk {
     /// The disk can be busy even though the caller has closed its files: if another thread is
     /// starting a process, that process holds copies of our descriptors until it calls `exec`.
     fn unmount(&mut self) -> Result<(), String> {
+        self.release_device()?;
+
         let mount = text(&self.mount);
         let mut last_error = String::new();
         let try_unmount = || Ok(run("umount", &[&mount]).map_err(|error| last_error = error).ok());
         wait_for("the disk is unmounted", UNMOUNT_TIMEOUT, try_unmount)
             .map_err(|why| format!("{why}: {last_error}"))?;
 
-        self.mounted = false;
+        self.device = None;
         Ok(())
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = self.unthrottle();
-        if self.mounted {
+        let _ = self.release_device();
+        if self.device.is_some() {
             // The unmount is lazy, because a process that still has a file open must not block the
             // end of the run.
             let _ = run("umount", &["-l", &text(&self.mount)]);
@@ -350,11 +391,18 @@ mod tests {
         disk.free_space().unwrap();
         write(1 << 20).unwrap();
 
-        disk.throttle(10).unwrap();
+        disk.throttle(WriteLimit::Operations, 10).unwrap();
         let began = Instant::now();
         (0..5).for_each(|_| write(1).unwrap());
         assert!(began.elapsed().as_millis() > 500, "{:?}", began.elapsed());
-        disk.unthrottle().unwrap();
+        disk.unthrottle(WriteLimit::Operations).unwrap();
+
+        disk.throttle(WriteLimit::Bytes, 1 << 20).unwrap();
+        disk.remount().unwrap();
+        let began = Instant::now();
+        write(1 << 20).unwrap();
+        assert!(began.elapsed().as_millis() > 500, "{:?}", began.elapsed());
+        disk.unthrottle(WriteLimit::Bytes).unwrap();
 
         disk.make_read_only().unwrap();
         assert!(write(1).is_err());

@@ -9,11 +9,12 @@ use test_kit::inject_into_syncs;
 use super::Action::{self, Each};
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
+use crate::disk::WriteLimit;
 
 /// Time within which a member under load has written something and noticed the fault.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Writes per second on a slow disk.
-const SLOW_WRITES_PER_SECOND: u32 = 60;
+const SLOW_WRITES_PER_SECOND: u64 = 60;
 
 const DISK_FULL: Fault = Fault {
     name: "disk-full",
@@ -32,9 +33,11 @@ pub(super) const FAULTS: &[Fault] = &[
         about: "one member's disk is limited to 60 writes per second",
         impact: Impact::Latency,
         inject: Each(|context, index| {
-            context.cluster.disk(index)?.throttle(SLOW_WRITES_PER_SECOND)
+            context.cluster.disk(index)?.throttle(WriteLimit::Operations, SLOW_WRITES_PER_SECOND)
         }),
-        heal: Each(|context, index| context.cluster.disk(index)?.unthrottle()),
+        heal: Each(|context, index| {
+            context.cluster.disk(index)?.unthrottle(WriteLimit::Operations)
+        }),
         ..DISK_FULL
     },
     Fault {

@@ -98,6 +98,8 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         self.member.barrier(timeout).await?;
+        // The records of a page take more memory than their encoding.
+        let _reserved = self.responses.reserve(origin, 2 * RECORDS_PAGE_BYTES, timeout).await?;
         let root = self.active_root()?;
         let journal = self.member.runtime.journal().clone();
         let before = self.member.keyring.sealing_keys();

@@ -237,7 +237,7 @@ impl Tour {
 
         let new_leader = self.find_leader()?;
         Ok(format!(
-            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new_leader leader is \
+            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new leader is \
              {}",
             self.name(leader),
             gap.as_secs_f64() * 1000.0,

@@ -20,9 +20,8 @@ use super::threads::{RaftThreadMessage, RaftThreadSender, drain};
 
 /// The maximum number of groups in one commit.
 const MAX_GROUPS: usize = 1024;
-/// How often the next segment is prepared, and the marker is updated with what has been
-/// acknowledged.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the marker is updated with what has been acknowledged.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that the Raft thread writes itself.
 const MAX_DIRECT_BYTES: usize = 16 * 1024;
 /// If a sync takes longer than this, the Raft thread stops writing directly until a sync is fast
@@ -83,10 +82,20 @@ impl SharedLog {
         result
     }
 
-    /// Prepares the next segment, and updates the marker.
-    fn maintain(&self) -> Result<(), StorageFailure> {
+    /// Takes one step towards preparing the next segment. Returns whether more steps are needed.
+    fn prepare_step(&self) -> Result<bool, StorageFailure> {
         let mut writer = self.writer.lock();
-        self.while_busy(Instant::now(), || writer.prepare().and_then(|()| writer.mark()))?;
+        if writer.wants_prepare() {
+            self.while_busy(Instant::now(), || writer.prepare_step())?;
+            *self.stats.lock() = writer.stats();
+        }
+        Ok(writer.wants_prepare())
+    }
+
+    /// Updates the marker.
+    fn mark(&self) -> Result<(), StorageFailure> {
+        let mut writer = self.writer.lock();
+        self.while_busy(Instant::now(), || writer.mark())?;
         *self.stats.lock() = writer.stats();
         Ok(())
     }
@@ -143,18 +152,24 @@ impl LogThread {
 
     /// Writes what arrives, until the Raft thread has ended.
     fn serve(&self, inbox: &Receiver<Vec<LogWrite>>) -> Result<(), StorageFailure> {
-        let mut upkeep_due = Instant::now() + UPKEEP_INTERVAL;
-        while let Some(groups) = drain(inbox, upkeep_due, MAX_GROUPS) {
+        let mut mark_due = Instant::now() + MARK_INTERVAL;
+        let mut wake_at = mark_due;
+
+        while let Some(groups) = drain(inbox, wake_at, MAX_GROUPS) {
             if !groups.is_empty() {
                 self.commit(groups)?;
             }
 
             let now = Instant::now();
-            if now >= upkeep_due {
-                self.log.maintain()?;
-                // On a slow disk, limit the upkeep to a fifth of the time.
-                upkeep_due = Instant::now() + UPKEEP_INTERVAL.max(4 * now.elapsed());
+            if now >= mark_due {
+                self.log.mark()?;
+                // On a slow disk, limit the marker's updates to a fifth of the time.
+                mark_due = Instant::now() + MARK_INTERVAL.max(4 * now.elapsed());
             }
+
+            // The steps alternate with commits, so a write waits for at most one of them.
+            let has_more_steps = self.log.prepare_step()?;
+            wake_at = if has_more_steps { now } else { mark_due };
         }
         Ok(())
     }

@@ -551,10 +551,10 @@ impl Cluster {
         let writes = std::mem::take(&mut process.writes);
         match process.writer.write_all(writes) {
             Ok(proof) => {
-                if self.streams.delays.random_bool(0.2)
-                    && let Err(failed) =
-                        process.writer.prepare().and_then(|()| process.writer.mark())
-                {
+                let is_marker_due = self.streams.delays.random_bool(0.2);
+                let prepared = process.writer.prepare_step();
+                let mark = |()| if is_marker_due { process.writer.mark() } else { Ok(()) };
+                if let Err(failed) = prepared.and_then(mark) {
                     return self.failed(host, failed);
                 }
                 let delay =

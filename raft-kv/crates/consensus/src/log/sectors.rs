@@ -10,6 +10,7 @@
 //! offsets in the file.
 
 use std::io;
+use std::ops::Range;
 
 use bytes::BytesMut;
 
@@ -53,11 +54,13 @@ pub fn file_length(capacity: u64) -> u64 {
     capacity.div_ceil(SECTOR_DATA_BYTES as u64) * SECTOR_BYTES as u64
 }
 
-/// Fills a new file with `length` bytes of empty sectors.
-pub fn clear<T: File>(file: &T, length: u64) -> io::Result<()> {
-    let mut bytes = vec![0; CLEAR_BYTES.min(length as usize)];
-    for at in (0..length).step_by(CLEAR_BYTES) {
-        let step = (length - at).min(CLEAR_BYTES as u64) as usize;
+/// Fills this part of a new file with empty sectors. A sector in which the part begins is
+/// written as a whole.
+pub fn clear<T: File>(file: &T, mut part: Range<u64>) -> io::Result<()> {
+    part.start -= part.start % SECTOR_BYTES as u64;
+    let mut bytes = vec![0; CLEAR_BYTES.min((part.end - part.start) as usize)];
+    for at in part.clone().step_by(CLEAR_BYTES) {
+        let step = (part.end - at).min(CLEAR_BYTES as u64) as usize;
         seal(&mut bytes[..step], at / SECTOR_BYTES as u64, NO_INCARNATION);
         file.write_at(at, &bytes[..step])?;
     }
@@ -197,7 +200,8 @@ mod tests {
     /// Returns a function that opens the same empty segment again and again.
     fn segment(length: u64) -> impl Fn() -> SimFile {
         let disk = SimDisk::new(rand_chacha::ChaCha8Rng::seed_from_u64(1));
-        clear(&disk.create("segment", 0).expect("a healthy disk"), length).expect("a healthy disk");
+        clear(&disk.create("segment", 0).expect("a healthy disk"), 0..length)
+            .expect("a healthy disk");
         move || disk.open("segment").expect("it was made")
     }
 

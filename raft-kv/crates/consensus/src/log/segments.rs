@@ -19,6 +19,9 @@ pub const MARKER: &str = "marker";
 pub const MARKER_NEW: &str = "marker-new";
 /// The temporary name of a segment that is being created.
 const SEGMENT_NEW: &str = "segment-new";
+/// The number of steps in which a new segment is filled. Commits can run between the steps, so they
+/// never wait for the disk to write a whole segment.
+const FILL_STEPS: u64 = 8;
 
 /// The name of the segment `sequence`.
 pub fn segment_name(sequence: u64) -> String {
@@ -50,6 +53,13 @@ pub struct OpenSegment<T> {
     pub end: SegmentAppender<T>,
 }
 
+/// The file [`SEGMENT_NEW`], while it is being filled with empty sectors.
+struct NewFile<T> {
+    file: T,
+    /// The number of bytes that have been written.
+    filled: u64,
+}
+
 /// Creates segments in advance, and keeps released segments for reuse.
 pub struct SegmentPool<F: Files> {
     shared: Arc<LogShared<F>>,
@@ -58,6 +68,7 @@ pub struct SegmentPool<F: Files> {
     incarnation: u64,
     spares: Vec<String>,
     next_spare: u64,
+    new_file: Option<NewFile<F::File>>,
 }
 
 impl<F: Files> SegmentPool<F> {
@@ -73,8 +84,15 @@ impl<F: Files> SegmentPool<F> {
         let mut found: Vec<u64> = names.iter().filter_map(|name| parse(name, "spare-")).collect();
         found.sort_unstable();
         let next_spare = found.last().map_or(1, |last| last + 1);
-        let mut pool =
-            Self { shared, options, identity, incarnation, spares: Vec::new(), next_spare };
+        let mut pool = Self {
+            shared,
+            options,
+            identity,
+            incarnation,
+            spares: Vec::new(),
+            next_spare,
+            new_file: None,
+        };
 
         if names.iter().any(|name| name == SEGMENT_NEW) {
             pool.remove(SEGMENT_NEW)?;
@@ -93,6 +111,37 @@ impl<F: Files> SegmentPool<F> {
         Ok(pool)
     }
 
+    /// Whether [`prepare`](Self::prepare) can make a segment of the usual size without filling a file.
+    pub fn has_file(&self) -> bool {
+        match &self.new_file {
+            Some(new) => new.filled == self.options.segment_bytes,
+            None => !self.spares.is_empty(),
+        }
+    }
+
+    /// Writes and syncs the next part of a new file.
+    pub fn fill_step(&mut self) -> Result<(), StorageFailure> {
+        let length = self.options.segment_bytes;
+        let filled = self.new_file.as_ref().map_or(0, |new| new.filled);
+
+        let new = self.fill_to(length.min(filled + length.div_ceil(FILL_STEPS)))?;
+        new.file.sync().map_err(|e| self.shared.failed(SEGMENT_NEW, "syncing it", &e))?;
+        self.new_file = Some(new);
+        Ok(())
+    }
+
+    /// Takes the new file, or creates it, and fills it up to the offset `end`.
+    fn fill_to(&mut self, end: u64) -> Result<NewFile<F::File>, StorageFailure> {
+        let failed = |e| self.shared.failed(SEGMENT_NEW, "creating it", &e);
+        let (file, filled) = match self.new_file.take() {
+            Some(NewFile { file, filled }) => (file, filled),
+            None => (self.shared.files.create(SEGMENT_NEW, 0).map_err(failed)?, 0),
+        };
+
+        sectors::clear(&file, filled..end).map_err(failed)?;
+        Ok(NewFile { file, filled: end })
+    }
+
     /// Creates or recycles a file of `length` bytes for the segment `sequence`. When this returns,
     /// the segment's header and name are durable.
     pub fn prepare(
@@ -100,21 +149,19 @@ impl<F: Files> SegmentPool<F> {
         sequence: u64,
         length: u64,
     ) -> Result<OpenSegment<F::File>, StorageFailure> {
-        let files = &self.shared.files;
-        let recycled = if length == self.options.segment_bytes { self.spares.pop() } else { None };
+        let can_recycle = length == self.options.segment_bytes && self.new_file.is_none();
+        let recycled = if can_recycle { self.spares.pop() } else { None };
+        let file = match &recycled {
+            Some(spare) => {
+                let opened = self.shared.files.open(spare);
+                opened.map_err(|e| self.shared.failed(spare, "opening it", &e))?
+            }
+            None => self.fill_to(length)?.file,
+        };
+
         let temporary_name = recycled.as_deref().unwrap_or(SEGMENT_NEW);
         let failed =
             |action: &str, e: &std::io::Error| self.shared.failed(temporary_name, action, e);
-        let file = match &recycled {
-            Some(spare) => files.open(spare).map_err(|e| failed("opening it", &e))?,
-            None => {
-                let file =
-                    files.create(temporary_name, 0).map_err(|e| failed("creating it", &e))?;
-                sectors::clear(&file, length).map_err(|e| failed("creating it", &e))?;
-                file
-            }
-        };
-
         let salt = salt(self.identity, sequence, self.incarnation);
         let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
         let end = SegmentAppender::new(file, sectors::tag(salt, self.incarnation), 0);
@@ -123,7 +170,7 @@ impl<F: Files> SegmentPool<F> {
         end.sync().map_err(|e| failed("syncing it", &e))?;
 
         let name = segment_name(sequence);
-        files.rename(temporary_name, &name).map_err(|e| failed("renaming it", &e))?;
+        self.shared.files.rename(temporary_name, &name).map_err(|e| failed("renaming it", &e))?;
         self.sync_dir()?;
         Ok(OpenSegment { sequence, length, end })
     }

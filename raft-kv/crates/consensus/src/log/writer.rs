@@ -106,15 +106,19 @@ impl<F: Files> LogWriter<F> {
         self.guarded(|writer| writer.persist(writes))
     }
 
-    /// Prepares the next segment, unless that is already done. Call this while idle, because a
-    /// write that finds no prepared segment has to create one, which is slow.
-    pub fn prepare(&mut self) -> Result<(), StorageFailure> {
+    /// Takes one short step towards preparing the next segment. Call this between writes for as long
+    /// as [`wants_prepare`](Self::wants_prepare) is true, because a write that finds no prepared
+    /// segment has to do the remaining work at once.
+    pub fn prepare_step(&mut self) -> Result<(), StorageFailure> {
         self.guarded(|writer| {
-            if let (None, Some(current)) = (&writer.prepared, &writer.current) {
-                let next = current.sequence + 1;
-                writer.prepared = Some(writer.pool.prepare(next, writer.options.segment_bytes)?);
-                writer.stats.prepared += 1;
+            let (None, Some(current)) = (&writer.prepared, &writer.current) else { return Ok(()) };
+            if !writer.pool.has_file() {
+                return writer.pool.fill_step();
             }
+
+            let next = current.sequence + 1;
+            writer.prepared = Some(writer.pool.prepare(next, writer.options.segment_bytes)?);
+            writer.stats.prepared += 1;
             Ok(())
         })
     }
@@ -129,9 +133,9 @@ impl<F: Files> LogWriter<F> {
         })
     }
 
-    /// Whether [`prepare`](Self::prepare) would make a segment ready.
+    /// Whether [`prepare_step`](Self::prepare_step) has work to do.
     pub fn wants_prepare(&self) -> bool {
-        self.prepared.is_none() && self.failed.is_none()
+        self.prepared.is_none() && self.current.is_some() && self.failed.is_none()
     }
 
     /// Work done so far.

@@ -24,7 +24,10 @@ pub enum Op {
     /// Appends entries with the given sizes in bytes.
     Append(Vec<u16>),
     /// Replaces the last `back` entries with entries of a new term.
-    Overwrite { back: u8, sizes: Vec<u16> },
+    Overwrite {
+        back: u8,
+        sizes: Vec<u16>,
+    },
     /// Starts a new term and votes in it.
     Vote(u8),
     /// Raises the commit index by this number.
@@ -36,7 +39,9 @@ pub enum Op {
     /// Writes everything staged to disk, in groups of this many writes.
     Write(u8),
     /// Preallocates the next segment.
+    /// Prepares the next segment completely.
     Prepare,
+    PrepareStep,
     /// Restarts the process. What is staged is lost.
     Reopen,
     /// Crashes the machine.
@@ -55,6 +60,7 @@ pub fn op() -> impl Strategy<Value = Op> {
         1 => any::<u8>().prop_map(Op::Snapshot),
         8 => (1_u8..5).prop_map(Op::Write),
         2 => Just(Op::Prepare),
+        2 => Just(Op::PrepareStep),
         1 => Just(Op::Reopen),
         2 => Just(Op::Crash),
     ]
@@ -260,7 +266,12 @@ impl Runner {
                 self.staged.push(write);
             }
             Op::Write(groups) => self.write(*groups as usize)?,
-            Op::Prepare => self.writer.prepare()?,
+            Op::PrepareStep => self.writer.prepare_step()?,
+            Op::Prepare => {
+                while self.writer.wants_prepare() {
+                    self.writer.prepare_step()?;
+                }
+            }
             Op::Reopen => {
                 let disk = self.disk.restart();
                 return self.recover(disk);

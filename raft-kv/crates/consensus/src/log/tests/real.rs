@@ -95,7 +95,7 @@ fn erased_entries_leave_the_disk() {
         .expect("a segment");
     let old_bytes = std::fs::read(&oldest).expect("reads");
     writer.write(log.stage_truncate(204, &boundary(199, 1))).expect("truncates");
-    writer.prepare().expect("reuses a file");
+    writer.prepare_step().expect("reuses a file");
     assert!(is_on_disk("sealed with another old key"));
 
     writer.write(log.stage_erase(205, &boundary(200, 1))).expect("truncates");

@@ -192,7 +192,7 @@ fn after_one_failure_the_writer_rejects_everything() {
         runner.run_all([Op::Append(vec![10])]);
         let second = runner.run(&Op::Write(1)).expect_err("the writer does not retry");
         assert_eq!(first, second);
-        assert_eq!(runner.writer.prepare(), Err(first));
+        assert_eq!(runner.writer.prepare_step(), Err(first));
         assert!(!runner.writer.wants_prepare());
     }
 }
@@ -231,6 +231,17 @@ fn memory_is_limited_but_holds_all_entries_that_are_not_durable() {
     assert!(runner.log.cached_bytes() > 20 * 400, "nothing is on disk yet");
     runner.run_all([Op::Write(20), Op::Append(vec![1])]);
     assert!(runner.log.cached_bytes() <= OPTIONS.cache_bytes);
+}
+
+#[test]
+fn a_new_segment_is_filled_in_small_steps_between_writes() {
+    let mut runner = Runner::new(disk(1)).expect("a healthy disk");
+    while runner.writer.wants_prepare() {
+        let used_before = runner.disk.used();
+        runner.run_all([Op::PrepareStep, Op::Append(vec![10]), Op::Write(1)]);
+        assert!(runner.disk.used() - used_before <= OPTIONS.segment_bytes / 8);
+    }
+    assert_eq!(runner.writer.stats().prepared, 1);
 }
 
 #[test]

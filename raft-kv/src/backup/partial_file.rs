@@ -10,6 +10,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::PacedFile;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
@@ -186,7 +187,8 @@ impl PartialFile {
                 summary
             }
             Target::File(_, TemporaryFile { open, path, .. }) => {
-                let summary = seal(&*open, &path.as_path().into(), info, key, blocks)?;
+                let summary =
+                    seal(PacedFile::new(&*open), &path.as_path().into(), info, key, blocks)?;
                 open.sync_all().map_err(failed(path.as_path(), "syncing it"))?;
                 summary
             }

@@ -53,6 +53,9 @@ pub(crate) const DELAYED_FILES: u16 = 64;
 /// it would wait until the manifest has 1 GiB.
 const MANIFEST_REWRITE_BYTES: usize = 1 << 20;
 
+/// The size of the parts in which flushes and compactions write their files, in bytes.
+const WRITE_PART_BYTES: u64 = 256 << 10;
+
 /// Returns the number of files on level 0 that triggers a compaction.
 fn compaction_trigger(table: Table) -> u16 {
     // Only reads of old revisions search `Past`. More files can therefore accumulate before they
@@ -182,7 +185,8 @@ impl DatabaseSetup {
 
         // A sync of the Raft log waits for everything that is already on its way to the disk. In the
         // strict mode, a flush or compaction therefore waits for each part before it sends the next.
-        options.set_bytes_per_sync(1 << 20);
+        options.set_bytes_per_sync(WRITE_PART_BYTES);
+        options.set_writable_file_max_buffer_size(WRITE_PART_BYTES);
         let strict_mode = "strict_bytes_per_sync=true";
         options.get_options_from_string(strict_mode).expect("RocksDB knows the option")
     }

@@ -23,10 +23,11 @@ use super::{
 use crate::connections::RegisteredConnection;
 use crate::frame::{FrameReader, write_frames};
 use crate::limits::{MAX_BULK_FILES, MAX_BULK_FRAME_BYTES, REQUEST_READ_TIMEOUT};
+use crate::paced_file::PacedFile;
 use crate::transfer_progress::SnapshotTransfer;
 
 /// An open file and its path.
-type OpenFile = (PathBuf, File);
+type OpenFile = (PathBuf, PacedFile);
 
 /// A connection from a member that sends one snapshot.
 #[derive(Debug)]
@@ -162,7 +163,7 @@ impl BulkIncoming {
                     let path = dir.join(name);
                     let begin_file = move || {
                         unneeded.iter().try_for_each(|path| remove(path))?;
-                        open_at(&path, from).map(|file| (path, file))
+                        open_at(&path, from).map(|file| (path, PacedFile::new(file)))
                     };
                     open = Some(blocking(begin_file).await?);
                 }
@@ -171,7 +172,7 @@ impl BulkIncoming {
                     unwritten = bytes;
                 }
                 (FileOperation::Close, Some((path, file))) => {
-                    let synced = blocking(move || file.sync_all()).await;
+                    let synced = blocking(move || file.get_ref().sync_all()).await;
                     synced.map_err(|error| storage_error(&path, "syncing it", &error))?;
                     on_file_complete(&path);
                 }

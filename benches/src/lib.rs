@@ -23,6 +23,8 @@ mod members;
 mod memory_log;
 pub mod pair;
 #[cfg(feature = "measurements")]
+mod plot;
+#[cfg(feature = "measurements")]
 mod program;
 #[cfg(feature = "measurements")]
 mod stats;

@@ -1,8 +1,8 @@
 //! Clients that send requests in the background, and their results.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
@@ -17,7 +17,7 @@ const KEYS: u64 = 1000;
 /// Time for which puts are sent before they are measured.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Clients that each send one request after the other, until they are stopped.
+/// Clients that send requests until they are stopped.
 pub struct Load {
     over: Arc<AtomicBool>,
     began: Instant,
@@ -25,8 +25,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `clients` clients that pause after each request. `request` receives the client's
-    /// number and the request's sequence number.
+    /// Starts `clients` clients that each wait for a response, and pause before their next request.
+    /// `request` receives the client's number and the request's sequence number.
     pub fn start<F, T, E>(
         clients: u64,
         pause: Duration,
@@ -46,10 +46,7 @@ impl Load {
                 while !over.load(Ordering::Relaxed) {
                     let number = (result.done.len() + result.failed.len()) as u64;
                     let (began, response) = (Instant::now(), request(client, number));
-                    match response.await {
-                        Ok(_) => result.done.push(began..Instant::now()),
-                        Err(error) => result.failed.push((error.to_string(), began.elapsed())),
-                    }
+                    result.record(began, response.await);
 
                     if !pause.is_zero() {
                         tokio::time::sleep(pause).await;
@@ -58,6 +55,41 @@ impl Load {
                 result
             });
         }
+        load
+    }
+
+    /// Sends `rate` requests per second, without waiting for earlier responses. `request` receives
+    /// the request's sequence number.
+    ///
+    /// Clients that wait for each response send less during a stall, which hides most of its effect
+    /// on the percentiles. Here, each latency counts from the time at which the request was due.
+    pub fn at_rate<F, T, E>(rate: u32, request: impl Fn(u64) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        E: ToString,
+    {
+        let mut load =
+            Self { over: Arc::default(), began: Instant::now(), clients: JoinSet::new() };
+        let over = load.over.clone();
+
+        load.clients.spawn(async move {
+            let result = Arc::new(Mutex::new(LoadResult::default()));
+            let mut schedule = tokio::time::interval(Duration::from_secs(1) / rate);
+            let mut requests = JoinSet::new();
+
+            for number in (0..).take_while(|_| !over.load(Ordering::Relaxed)) {
+                let due = schedule.tick().await.into_std();
+                let (response, result) = (request(number), result.clone());
+                requests.spawn(async move {
+                    let response = response.await;
+                    result.lock().expect("no request panics").record(due, response);
+                });
+                while requests.try_join_next().is_some() {}
+            }
+
+            requests.join_all().await;
+            std::mem::take(&mut *result.lock().expect("no request panics"))
+        });
         load
     }
 
@@ -86,6 +118,14 @@ pub struct LoadResult {
 }
 
 impl LoadResult {
+    /// Records a request that has just ended.
+    fn record<T>(&mut self, began: Instant, response: Result<T, impl ToString>) {
+        match response {
+            Ok(_) => self.done.push(began..Instant::now()),
+            Err(error) => self.failed.push((error.to_string(), began.elapsed())),
+        }
+    }
+
     /// Successful requests per second.
     pub fn rate(&self) -> f64 {
         self.done.len() as f64 / self.took.as_secs_f64().max(1e-9)

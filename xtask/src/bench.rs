@@ -9,10 +9,11 @@ use crate::setup;
 use crate::workspace::{Workspace, run};
 
 /// The subcommands that start processes of the server.
-const WITH_SERVER: [&str; 7] =
-    ["catch-up", "compare", "fleet", "kubernetes", "resume", "scale", "slow-member"];
+const WITH_SERVER: [&str; 8] =
+    ["catch-up", "compare", "fleet", "kubernetes", "resume", "scale", "slow-member", "steady"];
 /// The subcommands that start etcd.
-const WITH_ETCD: [&str; 5] = ["catch-up", "compare", "kubernetes", "resume", "slow-member"];
+const WITH_ETCD: [&str; 6] =
+    ["catch-up", "compare", "kubernetes", "resume", "slow-member", "steady"];
 
 /// Builds what a benchmark needs, and returns the command that runs it.
 ///
@@ -36,6 +37,9 @@ pub fn command(workspace: &Workspace, args: &[impl AsRef<str>]) -> Result<Comman
     }
     if name == "catch-up" && !is_help {
         setup::install(&[&setup::ROOT, &setup::NETWORK_TOOLS])?;
+    }
+    if name == "steady" && !is_help {
+        setup::install(&[&setup::ROOT, &setup::DISK_TOOLS])?;
     }
     if name == "slow-member" && !is_help {
         setup::install(&[&setup::STRACE])?;

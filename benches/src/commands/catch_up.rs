@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
+use raft_kv_jepsen::cluster::DedicatedResources;
 use raft_kv_jepsen::link_conditions::LinkConditions;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -72,9 +73,11 @@ pub async fn run(args: Args) -> Result {
             let case = Case { round_trip, has_reader };
             let dir = args.cluster.data.temp_dir("catch-up-")?;
 
-            let etcd = Server::etcd_in_network(&dir.path().join("etcd"))?;
+            let network = DedicatedResources::NETWORK;
+            let etcd = Server::etcd_with(&dir.path().join("etcd"), network)?;
             let etcd = measure(&args, case, etcd).await?;
-            let ours = Server::raft_kv_in_network(&args.cluster.bin, &dir.path().join("raft-kv"))?;
+            let ours =
+                Server::raft_kv_with(&args.cluster.bin, &dir.path().join("raft-kv"), network)?;
             let ours = measure(&args, case, ours).await?;
 
             let reader = if has_reader { "yes" } else { "no" };

@@ -21,7 +21,7 @@ use crate::compare::metric::Metrics;
 use crate::compare::results::{CALLERS, ComparedWorkload, Report};
 use crate::compare::targets::workloads_with_targets;
 use crate::compare::workload::{DataSet, KEYS, WORKLOADS, Workload, measure_workload};
-use crate::compare::{deletes, idle, many_keys};
+use crate::compare::{bulk, deletes, idle, many_keys};
 use crate::error::Result;
 use crate::load::{put_for, warm_up};
 use crate::members::{leader, shut_down, start};
@@ -31,7 +31,7 @@ use crate::{data, host};
 /// Duration of the baseline measurements of the disk and of TLS.
 const BASELINE_DURATION: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
-const PARTS: [&str; 10] = [
+const PARTS: [&str; 11] = [
     "baseline",
     "client",
     "million",
@@ -40,6 +40,7 @@ const PARTS: [&str; 10] = [
     DATA_SETS[0].1,
     DATA_SETS[1].1,
     DATA_SETS[2].1,
+    "bulk",
     "queue",
     "expiry",
 ];
@@ -76,7 +77,7 @@ pub struct Args {
     /// Number of rounds for each server
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
-    /// Number of keys in the parts `million` and `queue`; `expiry` has a tenth as many leases
+    /// Number of keys in the parts `million`, `bulk` and `queue`; `expiry` has a tenth as many leases
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// How often the leader is killed
@@ -163,6 +164,10 @@ pub async fn run(args: Args) -> Result {
         })
         .await?;
     }
+    on_new_clusters(&args, "bulk", &mut report, async |server, metrics| {
+        bulk::measure(server, args.keys, dir.path(), metrics).await
+    })
+    .await?;
     on_new_clusters(&args, "queue", &mut report, async |server, metrics| {
         deletes::queue(server, args.keys, during, metrics).await
     })

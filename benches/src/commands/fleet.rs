@@ -29,6 +29,7 @@ use crate::error::Result;
 use crate::fleet_processes::Progress;
 use crate::host;
 use crate::load::Load;
+use crate::plot::RAFT_KV_COLOR;
 use crate::program::{ClusterArgs, print_json};
 use crate::stats::round;
 use crate::wait::retry;
@@ -375,7 +376,7 @@ fn plot(file: &Path, curves: &[Curve]) -> Result {
 
         chart.configure_mesh().disable_mesh().x_labels(6).y_labels(6).draw()?;
         let points = curve.iter().copied().step_by(curve.len().div_ceil(100));
-        chart.draw_series(LineSeries::new(points, RGBColor(20, 100, 200).stroke_width(2)))?;
+        chart.draw_series(LineSeries::new(points, RAFT_KV_COLOR.stroke_width(2)))?;
     }
     Ok(page.present()?)
 }

@@ -25,6 +25,7 @@ use crate::compare::clusters::Server;
 use crate::compare::connection::Connection;
 use crate::compare::keys::{LoadMode, fill_with, ready};
 use crate::error::Result;
+use crate::plot::{ETCD_COLOR, RAFT_KV_COLOR};
 use crate::program::ClusterArgs;
 use crate::stats::{Spread, micros, quantile};
 use crate::{data, host};
@@ -293,7 +294,7 @@ fn plot(file: &Path, etcd: &[Sample], ours: &[Sample]) -> Result {
             .y_label_area_size(45)
             .build_cartesian_2d(0..ours.len() as u64 * SAMPLE_SECONDS, 0.0..highest * 1.05)?;
         chart.configure_mesh().disable_mesh().x_labels(6).y_labels(6).draw()?;
-        for (samples, color) in [(etcd, RGBColor(140, 140, 140)), (ours, RGBColor(20, 100, 200))] {
+        for (samples, color) in [(etcd, ETCD_COLOR), (ours, RAFT_KV_COLOR)] {
             let points =
                 (1..).zip(samples).map(|(number, sample)| (number * SAMPLE_SECONDS, sample[at]));
             chart.draw_series(LineSeries::new(points, color.stroke_width(2)))?;

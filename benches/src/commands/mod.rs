@@ -8,6 +8,7 @@ mod resume;
 mod scale;
 mod slow_member;
 mod stall;
+mod steady;
 
 use crate::error::Result;
 use crate::program::run_measurement;
@@ -24,6 +25,7 @@ pub enum Measurement {
     Scale(scale::Args),
     SlowMember(slow_member::Args),
     Stall(stall::Args),
+    Steady(steady::Args),
     #[command(flatten)]
     FleetProcess(crate::fleet_processes::FleetProcess),
 }
@@ -51,6 +53,7 @@ impl Measurement {
             Self::Scale(args) => run_measurement(half, scale::run(args)),
             Self::SlowMember(args) => run_measurement(all, slow_member::run(args)),
             Self::Stall(args) => run_measurement(all, stall::run(args)),
+            Self::Steady(args) => run_measurement(half, steady::run(args)),
             Self::Fleet(args) => run_measurement(half, fleet::run(args)),
             Self::FleetProcess(process) => run_measurement(process.threads(all), process.run()),
         }

@@ -1,7 +1,7 @@
 //! `bench stall`: how long other requests wait during a rollback, in a cluster of three members in
-//! one process. Clients put their own keys and read them linearizably, before and during the
-//! rollback, and another client keeps a short lease alive. Also measures peak memory, elections and
-//! timer delays of the process.
+//! one process. Clients put other keys and read them linearizably at a fixed rate, before and during
+//! the rollback, and another client keeps a short lease alive. Also measures peak memory, elections
+//! and timer delays of the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,8 +26,8 @@ const PREFIX: &str = "key/";
 const LEASE_TTL: Duration = Duration::from_secs(2);
 /// How long the clients are measured before the rollback.
 const CALM: Duration = Duration::from_secs(3);
-/// Clients pause between requests, because they are there to measure latency, not to create load.
-const THINK_TIME: Duration = Duration::from_millis(5);
+/// The number of keys that the clients write and read.
+const OTHER_KEYS: u64 = 6;
 /// How often memory usage is sampled. It equals the heartbeat interval, so the same timer shows how
 /// late a heartbeat could be.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,9 +47,9 @@ pub struct Args {
     /// Instead, one rollback that changes every key
     #[arg(long, conflicts_with = "changed")]
     all: bool,
-    /// Number of clients that write, and of clients that read; 0 for an otherwise idle cluster
-    #[arg(long, default_value_t = 6)]
-    clients: u64,
+    /// Number of puts per second, and of gets per second
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
 }
 
 pub async fn run(args: Args) -> Result {
@@ -65,7 +65,7 @@ pub async fn run(args: Args) -> Result {
         client.create_point(&point, NewPoint::default()).await?;
         put_keys(&client, 256, data::spread(changed, args.keys)).await;
 
-        let ((), calm) = run_with_clients(&nodes, args.clients, sleep(CALM)).await?;
+        let ((), calm) = run_with_clients(&nodes, args.rate, sleep(CALM)).await?;
 
         let rollback = timed(client.rollback(&point, Some(PREFIX.into())));
         let resident = host::resident_bytes(std::process::id());
@@ -75,7 +75,7 @@ pub async fn run(args: Args) -> Result {
             move || monitor(&over)
         });
         let measured = async {
-            let measured = run_with_clients(&nodes, args.clients, rollback).await;
+            let measured = run_with_clients(&nodes, args.rate, rollback).await;
             over.store(true, Ordering::Relaxed);
             measured
         };
@@ -104,7 +104,7 @@ pub async fn run(args: Args) -> Result {
 
     shut_down(nodes).await?;
     print_json(
-        &json!({ "keys": args.keys, "members": 3, "clients": 2 * args.clients, "host": before, "rounds": rows }),
+        &json!({ "keys": args.keys, "members": 3, "rate": args.rate, "host": before, "rounds": rows }),
     )
 }
 
@@ -137,7 +137,7 @@ async fn leadership_changes(node: &Node, over: &AtomicBool) -> u64 {
 /// Runs `work` while clients write and read through all members. Also returns their latencies.
 async fn run_with_clients<R>(
     nodes: &[Node],
-    clients: u64,
+    rate: u32,
     work: impl Future<Output = R>,
 ) -> Result<(R, Value)> {
     let members: Vec<Client> = nodes.iter().map(Node::client).collect();
@@ -145,12 +145,11 @@ async fn run_with_clients<R>(
     let (writer_of, reader_of) = (client_of.clone(), client_of.clone());
     let lease = client_of(0).grant_lease(LEASE_TTL).await?;
 
-    let puts = Load::start(clients, THINK_TIME, move |caller, _| {
-        put(writer_of(caller), format!("other/{caller}"))
-    });
-    let gets = Load::start(clients, THINK_TIME, move |caller, _| {
-        let reader = reader_of(caller);
-        async move { reader.get(format!("other/{caller}")).await }
+    let key = |number| format!("other/{}", number % OTHER_KEYS);
+    let puts = Load::at_rate(rate, move |number| put(writer_of(number), key(number)));
+    let gets = Load::at_rate(rate, move |number| {
+        let reader = reader_of(number);
+        async move { reader.get(key(number)).await }
     });
     let renewals = Load::start(1, LEASE_TTL / 4, move |caller, _| {
         let holder = client_of(caller);

@@ -9,6 +9,7 @@ use raft_kv_grpc::endpoints::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use raft_kv_jepsen::cluster::{Cluster, DedicatedResources, Member, MemberProgram};
+use raft_kv_jepsen::disk::Disk;
 use raft_kv_jepsen::network::Network;
 use rustls::ClientConfig;
 use test_kit::{Process, Signal, send_signal, string_field};
@@ -79,15 +80,15 @@ impl Server {
     /// # Errors
     /// A member can't be started, or a file can't be written.
     pub fn etcd(name: &'static str, dir: &Path) -> Result<Self> {
-        Self::of_etcd(name, dir, Etcd::start(dir, MEMBERS, None)?)
+        Self::of_etcd(name, dir, Etcd::start(dir, MEMBERS, DedicatedResources::NONE)?)
     }
 
-    /// Like [`raft_kv`](Self::raft_kv), but in a simulated [`network`](Self::network).
+    /// Like [`raft_kv`](Self::raft_kv), but the members have their own disks, or a simulated
+    /// [`network`](Self::network).
     ///
     /// # Errors
-    /// A member can't be started, or the process has not entered a network namespace.
-    pub fn raft_kv_in_network(binary: &Path, dir: &Path) -> Result<Self> {
-        let resources = DedicatedResources::NETWORK;
+    /// A member can't be started, or the machine cannot provide the `resources`.
+    pub fn raft_kv_with(binary: &Path, dir: &Path, resources: DedicatedResources) -> Result<Self> {
         Self::of_members(Cluster::start_with_resources(
             binary,
             dir,
@@ -97,12 +98,12 @@ impl Server {
         )?)
     }
 
-    /// Like [`etcd`](Self::etcd), but in a simulated [`network`](Self::network).
+    /// Like [`raft_kv_with`](Self::raft_kv_with), for etcd.
     ///
     /// # Errors
-    /// A member can't be started, or the process has not entered a network namespace.
-    pub fn etcd_in_network(dir: &Path) -> Result<Self> {
-        Self::of_etcd("etcd", dir, Etcd::start(dir, MEMBERS, Some(Network::new()?))?)
+    /// A member can't be started, or the machine cannot provide the `resources`.
+    pub fn etcd_with(dir: &Path, resources: DedicatedResources) -> Result<Self> {
+        Self::of_etcd("etcd", dir, Etcd::start(dir, MEMBERS, resources)?)
     }
 
     fn of_etcd(name: &'static str, dir: &Path, etcd: Etcd) -> Result<Self> {
@@ -133,6 +134,20 @@ impl Server {
         match &mut self.processes {
             Processes::RaftKv(cluster) => Ok(cluster.network()?),
             Processes::Etcd(etcd) => Ok(etcd.network.as_mut().ok_or("etcd runs on loopback")?),
+            Processes::Noop(_) => Err(NO_MEMBERS.into()),
+        }
+    }
+
+    /// The disk of one member.
+    ///
+    /// # Errors
+    /// The members share a disk.
+    pub fn disk(&mut self, index: usize) -> Result<&mut Disk> {
+        match &mut self.processes {
+            Processes::RaftKv(cluster) => Ok(cluster.disk(index)?),
+            Processes::Etcd(etcd) => {
+                Ok(etcd.members[index].disk.as_mut().ok_or("etcd's members share a disk")?)
+            }
             Processes::Noop(_) => Err(NO_MEMBERS.into()),
         }
     }
@@ -238,6 +253,15 @@ impl Server {
         };
 
         Ok(self.channel(&EtcdEndpoint::parse(&url)?))
+    }
+
+    /// The current Raft term. Each election raises it.
+    ///
+    /// # Errors
+    /// The same as for [`leader`](Self::leader).
+    pub async fn term(&self) -> Result<u64> {
+        let leader = self.channel(&self.endpoints[self.leader().await?]);
+        Ok(MaintenanceClient::new(leader).status(StatusRequest {}).await?.get_ref().raft_term)
     }
 
     /// The index of the leader.

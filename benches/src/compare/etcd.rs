@@ -7,6 +7,8 @@ use std::sync::Arc;
 use raft_kv_grpc::endpoints::tls_config;
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
+use raft_kv_jepsen::cluster::DedicatedResources;
+use raft_kv_jepsen::disk::{Disk, USUAL_BYTES};
 use raft_kv_jepsen::network::{ETCD_PORT, Network, PORT};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;
@@ -28,19 +30,21 @@ pub struct EtcdMember {
     pub client: String,
     peer: String,
     pub process: Option<Process>,
+    /// Its own disk, which is dropped after the process has exited.
+    pub disk: Option<Disk>,
 }
 
 impl EtcdMember {
     fn new() -> Result<Self> {
         let free_url = || free_addr().map(|addr| format!("https://{addr}"));
-        Ok(Self { client: free_url()?, peer: free_url()?, process: None })
+        Ok(Self { client: free_url()?, peer: free_url()?, process: None, disk: None })
     }
 
     /// The member with this index in `network`.
     fn in_network(network: &mut Network, index: usize) -> Result<Self> {
         let host = network.member_address(index)?;
         let url = |port| format!("https://{host}:{port}");
-        Ok(Self { client: url(ETCD_PORT), peer: url(PORT), process: None })
+        Ok(Self { client: url(ETCD_PORT), peer: url(PORT), process: None, disk: None })
     }
 
     pub fn take_process(&mut self) -> Result<Process> {
@@ -49,12 +53,13 @@ impl EtcdMember {
 }
 
 impl Etcd {
-    /// Starts `count` members with their data in `dir`, which must be empty. They run in `network`,
-    /// or else on loopback.
+    /// Starts `count` members with their data in `dir`, which must be empty. Of the `resources`, they
+    /// can have their own network and their own disks.
     ///
     /// # Errors
     /// A member can't be started, or a file can't be written.
-    pub fn start(dir: &Path, count: usize, mut network: Option<Network>) -> Result<Self> {
+    pub fn start(dir: &Path, count: usize, resources: DedicatedResources) -> Result<Self> {
+        let mut network = resources.network.then(Network::new).transpose()?;
         let mut hosts = Vec::new();
         let mut members = Vec::new();
         for index in 0..count {
@@ -67,6 +72,13 @@ impl Etcd {
             });
         }
         certificates_for(dir, hosts)?;
+
+        if resources.disks {
+            for (index, member) in members.iter_mut().enumerate() {
+                let mount = dir.join(format!("disk{index}"));
+                member.disk = Some(Disk::new(&mount.with_extension("ext4"), &mount, USUAL_BYTES)?);
+            }
+        }
 
         let mut etcd = Self { dir: dir.to_owned(), members, network };
         (0..count).try_for_each(|index| etcd.launch(index, "new"))?;
@@ -100,7 +112,8 @@ impl Etcd {
         let (all, member) = (all.collect::<Vec<_>>().join(","), &self.members[index]);
 
         let name = format!("n{index}");
-        let mut command = test_kit::etcd(&name, &file(&name), &member.client, &member.peer, &all)?;
+        let data_dir = member.disk.as_ref().map_or(&*self.dir, Disk::path).join(&name);
+        let mut command = test_kit::etcd(&name, &data_dir, &member.client, &member.peer, &all)?;
         command.args(["--initial-cluster-state", state]);
 
         // Use the same quota as raft-kv.

@@ -138,7 +138,11 @@ pub async fn caught_up(cluster: Channel, new: Channel) -> Result {
     })?)
 }
 
-pub(super) async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
+/// Returns the current revision, as the member behind `channel` reports it.
+///
+/// # Errors
+/// The request failed, or the first key has not been loaded yet.
+pub async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
     let request =
         RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
     let response = KvClient::new(channel.clone()).range(request).await?.into_inner();

@@ -1,6 +1,7 @@
 //! Compares two servers of the etcd v3 API under the same load; used by `bench compare` and others.
 
 pub mod baseline;
+pub mod bulk;
 pub mod clusters;
 pub mod connection;
 pub mod deletes;

@@ -9,14 +9,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raft_kv_engine::apply::{Applier, ApplyReport, ApplyWork};
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Command, EntryData, LargeRevision, Proposal, StateStore, Table};
+use raft_kv_store::{Command, EntryData, LargeRevision, Proposal, StateStore};
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::histogram::Histogram;
@@ -30,9 +29,7 @@ use super::audit_lines::AuditLines;
 use super::collection_credit::CollectionCredit;
 use super::own_kind::OwnKind;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
-use super::threads::{
-    ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped,
-};
+use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, stopped};
 use super::watch_registry::WatchRegistry;
 use crate::limits::LOW_DISK_CHECK_INTERVAL;
 
@@ -204,8 +201,6 @@ pub(super) struct ApplyStage {
     pub(super) own_kind: Arc<OwnKind>,
     /// Why the loop ended, once it has.
     pub(super) ended: watch::Sender<Option<Error>>,
-    /// The last flush in the background.
-    pub(super) flush: Option<JoinHandle<()>>,
     /// Whether the last entries took longer than [`MAX_DIRECT_TIME`].
     pub(super) slow: Arc<AtomicBool>,
     pub(super) durations: Histogram,
@@ -235,8 +230,8 @@ impl ApplyStage {
             }
         };
 
-        let mut stage = stage.lock();
         if let Err(failed) = result {
+            let stage = stage.lock();
             // A shutdown is not clean if the last flush fails.
             stage.ended.send_if_modified(|end_state| {
                 let clean = *end_state == Some(Error::NotDone(NotDone::ShuttingDown));
@@ -247,10 +242,6 @@ impl ApplyStage {
             });
             // The Raft thread may have ended in the meantime.
             let _ = stage.back.send(RaftThreadMessage::StorageFailed(failed));
-        }
-
-        if let Some(flush) = stage.flush.take() {
-            let _ = flush.join();
         }
     }
 
@@ -304,7 +295,6 @@ impl ApplyStage {
                 self.checkpoints.make(&self.state, &meta)?;
                 let _ = self.back.send(RaftThreadMessage::Input(EngineInput::CheckpointMade(meta)));
             }
-            ApplyThreadMessage::Flush { rewrite } => self.flush_in_background(rewrite),
             ApplyThreadMessage::FlushAndEnd => {
                 self.state.flush()?;
                 return Ok(true);
@@ -413,26 +403,6 @@ impl ApplyStage {
         if report.trust || report.members.is_some() {
             self.trust.send_modify(|revocations| *revocations += u64::from(report.revoked));
         }
-    }
-
-    /// Starts a flush on its own thread, so that entries can be applied during the seconds that it
-    /// may take.
-    fn flush_in_background(&mut self, rewrite: bool) {
-        let state = self.state.clone();
-        let back = self.back.clone();
-        let meta = self.applier.applied();
-
-        let thread = spawn("raft-kv flush", move || {
-            let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
-            let message = match flushed {
-                Ok(()) => RaftThreadMessage::Input(EngineInput::Flushed(meta)),
-                Err(failed) => RaftThreadMessage::StorageFailed(failed),
-            };
-            let _ = back.send(message);
-        });
-
-        // Nothing waits for a rewrite, because it may wait for a reader.
-        self.flush = (!rewrite).then_some(thread);
     }
 
     /// Removes some versions that a compaction has made obsolete. Returns whether there are more.

@@ -5,6 +5,7 @@
 //!   other members.
 //! - `log_thread` writes and syncs the log.
 //! - `apply_thread` feeds the state machine and notifies watchers.
+//! - `flusher` writes the state to disk.
 //!
 //! A disk failure or a bug in any of these threads stops the node, after which it serves no
 //! requests.
@@ -14,6 +15,7 @@ mod audit_lines;
 mod client_probe;
 mod collection_credit;
 mod durations;
+mod flusher;
 mod history_searcher;
 mod log_thread;
 mod own_kind;
@@ -128,7 +130,7 @@ pub struct NodeRuntime {
 
 /// The handles with which the threads are joined.
 struct RunningThreads {
-    /// Closed when the Raft loop has ended.
+    /// Closed when the Raft loop and its last flush have ended.
     raft: Receiver<()>,
     others: [JoinHandle<()>; 2],
 }
@@ -230,13 +232,18 @@ impl NodeRuntime {
             space: space.clone(),
             own_kind: own_kind.clone(),
             ended: ended_sender.clone(),
-            flush: None,
             slow: Arc::default(),
             durations: durations.apply.clone(),
             counts: counts.clone(),
             uncollected_changes: 0,
         }));
 
+        let (running, raft) = channel();
+        let flusher = flusher::Flusher {
+            state: state.clone(),
+            back: to_raft.clone(),
+            running: running.clone(),
+        };
         let raft_thread = raft_thread::RaftThread {
             engine,
             clock: Instant::now(),
@@ -245,6 +252,7 @@ impl NodeRuntime {
             inbox_bytes: inbox_bytes.clone(),
             log: log_thread::LogQueue { log: shared_log, to_thread: to_log },
             apply: apply_thread::ApplyQueue::new(apply_stage.clone(), to_apply),
+            flusher,
             transport,
             checkpoints: checkpoints.clone(),
             incoming: incoming.clone(),
@@ -269,7 +277,6 @@ impl NodeRuntime {
             }),
         ];
 
-        let (running, raft) = channel();
         #[expect(clippy::disallowed_methods, reason = "a panic of the task aborts the process")]
         peers.handle().spawn(async move {
             let _guards = (AbortOnPanic, running);

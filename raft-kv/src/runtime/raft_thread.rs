@@ -24,6 +24,7 @@ use tokio::time::{Instant as TimerInstant, sleep_until};
 use super::apply_thread::ApplyQueue;
 use super::client_probe::ClientProbe;
 use super::durations::{CommitTimer, EventCounts, StageDurations};
+use super::flusher::Flusher;
 use super::log_thread::LogQueue;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::stages::TracedRequests;
@@ -83,6 +84,7 @@ pub(super) struct RaftThread {
     pub(super) inbox_bytes: Arc<AtomicUsize>,
     pub(super) log: LogQueue,
     pub(super) apply: ApplyQueue,
+    pub(super) flusher: Flusher,
     pub(super) transport: Arc<dyn PeerTransport>,
     pub(super) checkpoints: CheckpointStore,
     pub(super) incoming: Arc<IncomingSnapshot>,
@@ -338,7 +340,7 @@ impl RaftThread {
             self.log.send(std::mem::take(&mut writes));
         }
         for work in effects.apply {
-            self.apply.push(work, self.engine.applied_index());
+            self.apply.push(work, self.engine.last_applied().index);
         }
 
         // The clients.
@@ -365,9 +367,9 @@ impl RaftThread {
         }
         if effects.rewrite {
             self.incoming.forget_broken();
-        }
-        if effects.flush {
-            self.apply.send(ApplyThreadMessage::Flush { rewrite: effects.rewrite });
+            self.flusher.rewrite(self.engine.last_applied().clone());
+        } else if effects.flush {
+            self.flusher.flush(self.engine.last_applied().clone());
         }
         for (to, message) in effects.snapshots {
             let index = message.snapshot_meta().map_or(0, |meta| meta.index);

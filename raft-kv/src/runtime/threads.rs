@@ -52,7 +52,6 @@ pub(super) enum RaftThreadMessage {
 pub(super) enum ApplyThreadMessage {
     Work(ApplyWork),
     Checkpoint,
-    Flush { rewrite: bool },
     FlushAndEnd,
 }
 

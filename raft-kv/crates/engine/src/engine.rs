@@ -370,8 +370,8 @@ impl<L: LogView> Engine<L> {
     }
 
     /// The last entry that the state machine has reported as applied.
-    pub fn applied_index(&self) -> Index {
-        self.applied.index
+    pub fn last_applied(&self) -> &SnapshotMeta {
+        &self.applied
     }
 
     /// The requests of local clients that wait for their result.

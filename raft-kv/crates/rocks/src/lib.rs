@@ -34,3 +34,4 @@ pub mod state;
 mod state_version;
 mod value_cache;
 mod value_files;
+mod write_delay;

@@ -25,9 +25,8 @@ use crate::database::{
 use crate::generations::Database;
 use crate::limits::MAX_MERGE_BYTES;
 use crate::state::StateDb;
+use crate::write_delay::{linear_delay, quadratic_delay};
 
-/// The longest delay for each MiB that is written, which slows writes down to 2 MiB per second.
-const MAX_DELAY: Duration = Duration::from_millis(512);
 /// Writes begin to slow down when level 0 and the base level together have this size. Each of them
 /// can stay just below [`BASE_LEVEL_BYTES`] without causing a merge, so this must be more than twice
 /// that size.
@@ -78,18 +77,14 @@ impl Levels {
     /// How long writes are delayed for each MiB.
     ///
     /// RocksDB cannot slow our writes down gradually, because it only receives whole flushes. Once
-    /// its own limit is reached, writes stall until a merge finishes, which can take longer than any
-    /// client will wait.
+    /// its own limit is reached, writes stall until a merge finishes.
     fn write_delay(self, table: Table) -> Duration {
-        let share = |value: u64, from: u64, span: u64| {
-            value.saturating_sub(from).min(span) as f64 / span as f64
-        };
-        let by_files =
-            share(self.new_files, first_delayed_file(table).into(), DELAYED_FILES.into());
-        let by_size = share(self.top_bytes, SLOWDOWN_BYTES, SLOWEST_BYTES - SLOWDOWN_BYTES);
+        let first_file = u64::from(first_delayed_file(table));
+        let slowest_file = first_file + u64::from(DELAYED_FILES);
 
-        // The square keeps the delay short when a merge is only slightly late.
-        MAX_DELAY.mul_f64(by_files.max(by_size * by_size))
+        let by_files = linear_delay(self.new_files, first_file..slowest_file);
+        let by_size = quadratic_delay(self.top_bytes, SLOWDOWN_BYTES..SLOWEST_BYTES);
+        by_files.max(by_size)
     }
 }
 

@@ -42,6 +42,7 @@ use crate::generations::{
 use crate::shared_snapshot::SharedSnapshot;
 use crate::sorted_runs::{Record, Run};
 use crate::state_version::{CopiedBatch, RecentWrites, StateVersion};
+use crate::write_delay::quadratic_delay;
 
 /// The maximum number of tombstones that a brief read skips at once.
 const MAX_BRIEFLY_SKIPPED: u64 = 1000;
@@ -185,10 +186,9 @@ impl StateDb {
             >= self.shared.setup.options.write_buffer_bytes / 2
     }
 
-    /// Whether so much is in memory that writes will soon have to wait for a flush.
+    /// Whether so much is in memory that writes slow down while a flush is running.
     pub fn is_flush_overdue(&self) -> bool {
-        self.shared.current.lock().unflushed_bytes()
-            >= self.shared.setup.options.write_buffer_bytes / 4 * 3
+        self.shared.current.lock().unflushed_bytes() >= self.shared.overdue_bytes()
     }
 
     /// The size of the files on disk, in bytes.
@@ -361,16 +361,7 @@ impl StateStore for StateDb {
             });
         }
 
-        // Back-pressure: writes slow down while compactions are behind, and wait if the buffer is
-        // full.
-        if self.shared.is_behind.load(Ordering::Relaxed) {
-            let mebibytes = unflushed.saturating_sub(before) as f64 / f64::from(1 << 20);
-            thread::sleep(self.shared.update_delay()?.mul_f64(mebibytes));
-        }
-        if unflushed >= self.shared.setup.options.write_buffer_bytes {
-            self.shared.flush()?;
-        }
-
+        self.shared.hold_back(unflushed.saturating_sub(before), unflushed)?;
         self.shared.durations.write.record(begun.elapsed());
         Ok(())
     }
@@ -450,6 +441,31 @@ impl StateShared {
         self.durations.flush.record(begun.elapsed());
         self.update_delay()?;
         Ok(database)
+    }
+
+    /// Applies back-pressure to a write that has added `added` bytes to the buffer, which now holds
+    /// `unflushed` bytes.
+    fn hold_back(&self, added: usize, unflushed: usize) -> Result<(), StorageFailure> {
+        let mebibytes = added as f64 / f64::from(1 << 20);
+        if self.is_behind.load(Ordering::Relaxed) {
+            thread::sleep(self.update_delay()?.mul_f64(mebibytes));
+        }
+
+        let (overdue, full) = (self.overdue_bytes(), self.setup.options.write_buffer_bytes);
+        if unflushed >= full {
+            self.flush()?;
+        } else if unflushed > overdue {
+            // The rest of the buffer has to last until the running flush ends, and so the delay ends
+            // with that flush at the latest.
+            let delay = quadratic_delay(unflushed as u64, overdue as u64..full as u64);
+            drop(self.flushing.try_lock_for(delay.mul_f64(mebibytes)));
+        }
+        Ok(())
+    }
+
+    /// The size of the buffered writes at which a flush is overdue, in bytes.
+    fn overdue_bytes(&self) -> usize {
+        self.setup.options.write_buffer_bytes / 4 * 3
     }
 
     /// Records whether compactions are behind, and returns the resulting write delay per MiB.

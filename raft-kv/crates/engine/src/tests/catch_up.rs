@@ -27,7 +27,7 @@ impl SlowTransfer {
 
         let mut transfer = Self { cluster, leader, receiver, index: 0 };
         transfer.write(50);
-        transfer.index = transfer.engine().applied_index();
+        transfer.index = transfer.engine().last_applied().index;
         transfer.input(EngineInput::SnapshotProgress { to: receiver, index: transfer.index });
         transfer
     }

@@ -237,7 +237,7 @@ impl TestCluster {
 
     fn backlog(&self, id: NodeId) -> u64 {
         let engine = &self.members[&id].engine;
-        engine.last_index() - engine.applied_index()
+        engine.last_index() - engine.last_applied().index
     }
 
     /// For one second, a client of `at` sends 20 writes in each tick, one after the other. The

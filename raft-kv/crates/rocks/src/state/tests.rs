@@ -423,6 +423,20 @@ fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
 }
 
 #[test]
+fn writes_slow_down_if_they_fill_the_buffer_during_a_flush() {
+    let (_dir, state) = new_state();
+    let value = "v".repeat(100 << 10);
+    let add = |number: usize| write(&state, vec![put(Table::Live, &number.to_string(), &value)]);
+    let _unfinished_flush = state.shared.flushing.lock();
+    (0..9).for_each(add);
+
+    // This write leaves the buffer 98% full, which delays it by about 40 ms.
+    let began = Instant::now();
+    add(9);
+    assert!(began.elapsed() >= Duration::from_millis(30), "{:?}", began.elapsed());
+}
+
+#[test]
 fn a_flush_is_due_before_writes_have_to_wait_for_it() {
     let (_dir, state) = new_state();
     let value = "x".repeat(50_000);

@@ -1,6 +1,6 @@
 //! Applies committed entries in order, combining all waiting entries into one batch. It then
 //! notifies the watchers, and finally the Raft thread. Between batches, it removes versions that a
-//! compaction has made obsolete, and creates checkpoints.
+//! compaction has made obsolete.
 //!
 //! This work normally happens on the apply thread, because it can take a long time. However,
 //! applying a few short entries is faster than waking that thread, so the Raft thread applies such
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use super::audit_lines::AuditLines;
 use super::collection_credit::CollectionCredit;
 use super::own_kind::OwnKind;
-use super::snapshots::{CheckpointStore, IncomingSnapshot};
+use super::snapshots::IncomingSnapshot;
 use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, stopped};
 use super::watch_registry::WatchRegistry;
 use crate::limits::LOW_DISK_CHECK_INTERVAL;
@@ -187,7 +187,6 @@ pub(super) struct ApplyStage {
     pub(super) audit: AuditLines,
     pub(super) state: StateDb,
     pub(super) watches: Arc<WatchRegistry>,
-    pub(super) checkpoints: CheckpointStore,
     pub(super) incoming: Arc<IncomingSnapshot>,
     pub(super) back: RaftThreadSender,
     pub(super) collected: watch::Sender<Revision>,
@@ -290,11 +289,6 @@ impl ApplyStage {
                 unreachable!("entries are gathered by the caller")
             }
             ApplyThreadMessage::Work(ApplyWork::Install(meta)) => self.install(&meta)?,
-            ApplyThreadMessage::Checkpoint => {
-                let meta = self.applier.applied();
-                self.checkpoints.make(&self.state, &meta)?;
-                let _ = self.back.send(RaftThreadMessage::Input(EngineInput::CheckpointMade(meta)));
-            }
             ApplyThreadMessage::FlushAndEnd => {
                 self.state.flush()?;
                 return Ok(true);

@@ -5,7 +5,7 @@
 //!   other members.
 //! - `log_thread` writes and syncs the log.
 //! - `apply_thread` feeds the state machine and notifies watchers.
-//! - `flusher` writes the state to disk.
+//! - `flusher` writes the state to disk, and creates checkpoints.
 //!
 //! A disk failure or a bug in any of these threads stops the node, after which it serves no
 //! requests.
@@ -220,7 +220,6 @@ impl NodeRuntime {
             audit: audit_lines::AuditLines::new(&dir, identity.me, engine.last_index()),
             state: state.clone(),
             watches: watches.clone(),
-            checkpoints: checkpoints.clone(),
             incoming: incoming.clone(),
             back: to_raft.clone(),
             collected: collected_sender,

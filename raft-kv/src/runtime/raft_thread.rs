@@ -363,7 +363,7 @@ impl RaftThread {
             self.checkpoints.forget_before(index + 1);
         }
         if effects.make_checkpoint {
-            self.apply.send(ApplyThreadMessage::Checkpoint);
+            self.flusher.checkpoint(self.checkpoints.clone());
         }
         if effects.rewrite {
             self.incoming.forget_broken();

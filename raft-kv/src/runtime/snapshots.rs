@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{StateStore, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
@@ -64,38 +66,35 @@ impl CheckpointStore {
         self.made.lock().count
     }
 
-    /// Creates a checkpoint of the state, which must be at `meta`. Only one thread calls this, and
-    /// the other methods do not wait for it.
-    pub(super) fn make(&self, state: &StateDb, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
-        self.add(meta.index, |path| state.checkpoint(path))
+    /// Creates a checkpoint of the state, unless the newest checkpoint is still current, and returns
+    /// its last entry. Only one call may run at a time, and the other methods do not wait for it.
+    pub(super) fn make(&self, state: &StateDb) -> Result<SnapshotMeta, StorageFailure> {
+        let current = state.view(read::applied)?;
+        if self.made.lock().newest.as_ref().is_some_and(|(index, _)| *index == current.index) {
+            return Ok(current);
+        }
+
+        self.add(|path| {
+            // Entries are being applied in the meantime, so only the copy knows its last entry.
+            state.checkpoint(path)?;
+            inspect_checkpoint(path, read::applied)?
+        })
     }
 
+    /// Lets `write` create a checkpoint in a new directory, and makes it the newest checkpoint.
     fn add(
         &self,
-        index: Index,
-        write: impl FnOnce(&Path) -> Result<(), StorageFailure>,
-    ) -> Result<(), StorageFailure> {
-        if self.made.lock().newest.as_ref().is_some_and(|(newest, _)| *newest == index) {
-            return Ok(());
-        }
-
-        let path = self.dir.join(format!("{index:020}"));
-        // Reuse a checkpoint at this index if it is still waiting to be removed.
-        let existing = |made: &mut CheckpointDirs| {
-            let at = made.older.iter().position(|(older, _)| *older == index)?;
-            Some(made.older.remove(at))
-        };
-        let reused = existing(&mut self.made.lock());
-        if reused.is_none() {
-            write(&path)?;
-            self.made.lock().count += 1;
-        }
+        write: impl FnOnce(&Path) -> Result<SnapshotMeta, StorageFailure>,
+    ) -> Result<SnapshotMeta, StorageFailure> {
+        let path = self.dir.join(self.count().to_string());
+        let meta = write(&path)?;
 
         let mut made = self.made.lock();
-        let before = made.newest.replace((index, path));
+        made.count += 1;
+        let before = made.newest.replace((meta.index, path));
         made.older.extend(before);
         self.clean(&mut made);
-        Ok(())
+        Ok(meta)
     }
 
     /// Returns the checkpoint that was announced with `index`, and keeps it until
@@ -283,8 +282,9 @@ mod tests {
         SnapshotMeta { index, term: 1, ..SnapshotMeta::default() }
     }
 
-    fn write(path: &Path) -> Result<(), StorageFailure> {
-        std::fs::create_dir(path).map_err(|error| StorageFailure::io("test", "making", &error))
+    fn write(path: &Path, index: Index) -> Result<SnapshotMeta, StorageFailure> {
+        std::fs::create_dir(path).unwrap();
+        Ok(meta(index))
     }
 
     #[test]
@@ -292,12 +292,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let all = CheckpointStore::new(dir.path()).unwrap();
 
-        all.add(5, write).unwrap();
+        all.add(|path| write(path, 5)).unwrap();
         let first = all.take(5);
-        all.add(9, write).unwrap();
-        all.add(9, |_| panic!("it exists already")).unwrap();
+        all.add(|path| write(path, 9)).unwrap();
         assert_eq!(all.count(), 2);
-        assert!(first.ends_with(format!("{:020}", 5)) && first.exists(), "kept while it is sent");
+        assert!(first.exists(), "kept while it is sent");
 
         assert_eq!(all.take(5), first);
         assert!(all.take(9).exists());
@@ -320,27 +319,15 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_checkpoint_is_reused_while_it_is_sent() {
-        let dir = tempfile::tempdir().unwrap();
-        let all = CheckpointStore::new(dir.path()).unwrap();
-        all.add(5, write).unwrap();
-        all.take(5);
-        all.forget_before(6);
-        all.add(5, |_| panic!("it exists already")).unwrap();
-        all.release();
-        assert!(all.take(5).exists());
-    }
-
-    #[test]
     fn making_a_checkpoint_blocks_no_other_call() {
         let dir = tempfile::tempdir().unwrap();
         let all = CheckpointStore::new(dir.path()).unwrap();
         let other = all.clone();
-        all.add(5, |path| {
+        all.add(|path| {
             other.take(4);
             other.release();
             other.forget_before(2);
-            write(path)
+            write(path, 5)
         })
         .unwrap();
     }

@@ -51,7 +51,6 @@ pub(super) enum RaftThreadMessage {
 /// A message to the apply thread.
 pub(super) enum ApplyThreadMessage {
     Work(ApplyWork),
-    Checkpoint,
     FlushAndEnd,
 }
 

@@ -24,10 +24,7 @@ pub enum Op {
     /// Appends entries with the given sizes in bytes.
     Append(Vec<u16>),
     /// Replaces the last `back` entries with entries of a new term.
-    Overwrite {
-        back: u8,
-        sizes: Vec<u16>,
-    },
+    Overwrite { back: u8, sizes: Vec<u16> },
     /// Starts a new term and votes in it.
     Vote(u8),
     /// Raises the commit index by this number.
@@ -39,8 +36,8 @@ pub enum Op {
     /// Writes everything staged to disk, in groups of this many writes.
     Write(u8),
     /// Preallocates the next segment.
-    /// Prepares the next segment completely.
     Prepare,
+    /// Takes one step of that work.
     PrepareStep,
     /// Restarts the process. What is staged is lost.
     Reopen,

@@ -231,7 +231,7 @@ impl PendingRequests {
     /// Postpones the deadline of the request that started the running job. If that request timed
     /// out, its client would retry an operation that is going to succeed, and be told that the
     /// lease or the keys do not exist.
-    fn postpone_job_deadline(&mut self, now: Duration) {
+    pub fn postpone_job_deadline(&mut self, now: Duration) {
         let Some(ticket) = self.job_ticket else { return };
         let Some(waiting) = self.requests.get_mut(&ticket) else { return };
 
@@ -318,11 +318,6 @@ impl PendingRequests {
     /// with their errors. `no_leader` determines the error for a request without an attempt.
     pub fn tick(&mut self, now: Duration, no_leader: bool) -> Vec<(Ticket, Error)> {
         self.wake();
-
-        // Without a leader, this member may never see the job end.
-        if !no_leader {
-            self.postpone_job_deadline(now);
-        }
 
         let mut late = Vec::new();
         while let Some(&(deadline, ticket)) = self.deadlines.first() {
@@ -562,12 +557,13 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_started_a_job_times_out_only_without_a_leader() {
+    fn a_request_that_started_a_job_times_out_once_its_deadline_is_no_longer_postponed() {
         let mut pending = PendingRequests::new(ME, BOOT);
         pending.add(local_request(1, 5)).unwrap();
         let request = attempt(&mut pending, 3);
         pending.job_started(&request);
 
+        pending.postpone_job_deadline(Duration::from_secs(600));
         let mut tick = |seconds, no_leader| pending.tick(Duration::from_secs(seconds), no_leader);
         assert_eq!(tick(600, false), vec![]);
         // An election does not end the wait.

@@ -236,6 +236,12 @@ impl<L: LogView> Engine<L> {
     /// Answers the requests whose deadline has passed, and repeats what may have been lost.
     fn tick_requests(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         let no_leader = self.leadership.leader.is_none();
+        // Without a leader, or without the disk space to apply the job's steps, this member may never
+        // see the job end.
+        if !no_leader && self.disk.pause(now).is_none() {
+            self.pending.postpone_job_deadline(now);
+        }
+
         for (ticket, error) in self.pending.tick(now, no_leader) {
             out.answers.push((ticket, Err(error)));
         }

@@ -296,7 +296,12 @@ impl Scenario {
         let send = |request| self.cluster.ask(host, request, REQUEST_TIMEOUT);
         let tickets: Vec<_> = requests.into_iter().filter_map(send).collect();
         let mut responses = BTreeMap::new();
+        let deadline = self.cluster.now() + GIVE_UP;
         while responses.len() < tickets.len() {
+            if self.cluster.now() > deadline {
+                let why = format!("m{host} did not answer a request within {GIVE_UP:?}");
+                return Err(Violation::new(CHECK, why));
+            }
             for event in self.run_for(POLL_INTERVAL)? {
                 if let ClusterEvent::Response(_, ticket, response) = event
                     && tickets.contains(&ticket)

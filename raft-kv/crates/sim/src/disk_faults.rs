@@ -64,10 +64,10 @@ impl Nemesis {
                     return false;
                 }
                 let marker = fault == Fault::MarkerFlip;
-                for _ in 0..flips {
-                    if !self.flip(cluster.hosts()[host].disk(), marker) {
-                        return false;
-                    }
+                // A flip fails if it picks a file that is still empty, but earlier flips remain.
+                let disk = cluster.hosts()[host].disk();
+                if (0..flips).take_while(|_| self.flip(disk, marker)).count() == 0 {
+                    return false;
                 }
                 cluster.mark_disk_damaged(host);
                 if self.random.random_bool(0.7) {

@@ -3,13 +3,15 @@
 //! [health](crate::health) is better.
 //!
 //! If all members are slow, or all are applying a large entry, it stays, because an election would
-//! only add to the delay.
+//! only add to the delay. It also stays if the other members have recently had similar stalls, as
+//! they do when the whole cluster is overloaded.
 //!
 //! A planned handover also passes on the [remaining time of each lease](crate::lease_handover).
 //!
 //! The handover is Raft's leadership transfer (thesis, §3.10): the leader stops appending, brings
 //! its successor up to date, and tells it to campaign at once.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -88,14 +90,17 @@ impl<L: LogView> Engine<L> {
         self.applied.conf.voters.iter().copied().filter(|id| *id != self.me)
     }
 
-    /// Among the other voters whose health is `accepted`, returns the voter with the longest log.
+    /// Among the other voters whose health is `accepted`, returns the voter with the shortest delays,
+    /// and then with the longest log. Delays of less than half an election timeout count as equal.
     fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
-        let healthy = self
+        let candidates = self
             .other_voters()
             .filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
-        healthy
-            .max_by_key(|(id, health)| (self.core.matched(*id), health.applied))
-            .map(|(id, _)| id)
+        let rank = |(id, health): &(NodeId, Health)| {
+            let delay = health.worst_delay.max(self.election_timeout / 2);
+            (Reverse(delay), self.core.matched(*id), health.applied)
+        };
+        candidates.max_by_key(rank).map(|(id, _)| id)
     }
 
     /// Transfers the leadership to `to`, or else to the best successor. If there are no health
@@ -106,8 +111,7 @@ impl<L: LogView> Engine<L> {
         to: Option<NodeId>,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let is_fit = |health: &Health| health.worst_delay < self.election_timeout / 2;
-        let best = || self.best_successor(now, is_fit);
+        let best = || self.best_successor(now, |_| true);
         self.step(now, RaftInput::Transfer { to: to.or_else(best) }, out)?;
         self.lease_handover.successor = self.core.status().transfer_to;
         Ok(())
@@ -129,7 +133,7 @@ impl<L: LogView> Engine<L> {
             self.health.apply_delay(now).max(self.disk.pause(now).unwrap_or_default());
         let client_delay = self.health.client_delay(now);
         let delay = sync_delay.max(apply_delay).max(client_delay);
-        self.health.note_delay(now, delay, self.election_timeout);
+        self.health.note_delay(now, delay);
 
         let clients_hang =
             client_delay > self.election_timeout && !self.health.is_client_delay_familiar(now);

@@ -12,6 +12,10 @@ use crate::limits::TICK;
 /// heartbeats.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
+/// A member remembers a stall for one or two of these periods. Under overload, every member stalls
+/// during its own flushes and looks healthy in between, so a period must span several flushes.
+const DELAY_PERIOD: Duration = Duration::from_secs(15);
+
 /// How long a member reports a stall of its client threads that has made it hand over.
 const STALL_REPORT_TIME: Duration = Duration::from_secs(60);
 /// How long a member then tolerates similar stalls.
@@ -28,8 +32,8 @@ pub struct Health {
     pub apply_delay: Duration,
     /// For how much of that time the state machine has not completed a step.
     pub apply_pause: Duration,
-    /// The longest wait for the disk, the state machine or the client threads within the last
-    /// election timeout.
+    /// The longest wait for the disk, the state machine or the client threads within the last 15 to
+    /// 30 seconds.
     pub worst_delay: Duration,
     /// The duration of the stall of the client threads that has recently made the member hand over
     /// the leadership; zero if there was none.
@@ -43,8 +47,9 @@ pub(crate) struct HealthMeter {
     /// The pending work of the apply stage, oldest first: the time since which the entries up to an
     /// index have been waiting.
     waiting: VecDeque<(Duration, Index)>,
-    worst_delay: Duration,
-    worst_at: Duration,
+    /// The longest delay in the current [`DELAY_PERIOD`], and in the period before it.
+    worst_delays: [Duration; 2],
+    period_began: Duration,
     /// When the apply stage last completed a step.
     pub(crate) stepped_at: Duration,
     /// Set while the client threads are stuck.
@@ -122,12 +127,13 @@ impl HealthMeter {
         if now < until + age { until - began } else { Duration::ZERO }
     }
 
-    /// Records a delay. The worst delay is remembered for the duration `memory`.
-    pub(crate) fn note_delay(&mut self, now: Duration, delay: Duration, memory: Duration) {
-        if delay >= self.worst_delay || now >= self.worst_at + memory {
-            self.worst_delay = delay;
-            self.worst_at = now;
+    /// Records the current delay.
+    pub(crate) fn note_delay(&mut self, now: Duration, delay: Duration) {
+        if now >= self.period_began + DELAY_PERIOD {
+            self.worst_delays = [Duration::ZERO, self.worst_delays[0]];
+            self.period_began = now;
         }
+        self.worst_delays[0] = self.worst_delays[0].max(delay);
     }
 
     /// Lets the next report be sent at once.
@@ -143,7 +149,7 @@ impl HealthMeter {
         self.next_report = now + REPORT_INTERVAL;
 
         let apply_delay = self.apply_delay(now);
-        let worst_delay = self.worst_delay.max(apply_delay);
+        let worst_delay = self.worst_delays.into_iter().fold(apply_delay, Ord::max);
         let apply_pause = apply_delay.min(now.saturating_sub(self.stepped_at));
         Some(Health {
             applied,

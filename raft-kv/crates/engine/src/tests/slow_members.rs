@@ -1,6 +1,6 @@
 //! Members whose disk or state machine is slow, or hangs.
 
-use raft_kv_types::MemberRole;
+use raft_kv_types::{DeleteRequest, KeyRange, MemberRole};
 
 use super::*;
 
@@ -96,6 +96,30 @@ fn a_stalled_leader_stays_if_the_others_do_no_better() {
     }
     cluster.run_for(SECOND / 2);
     assert_eq!(cluster.term(), term);
+}
+
+/// Members that are overloaded stall during their flushes, each at a different time.
+#[test]
+fn a_stalled_leader_stays_if_the_others_have_just_had_similar_stalls() {
+    let (mut cluster, leader, _) = three_voters();
+    let stall = |cluster: &mut TestCluster, id, time| {
+        cluster.hold_apply(id);
+        cluster.request(leader, vec![put("k", 1)]);
+        cluster.run_for(time);
+        cluster.resume_apply(id);
+        cluster.run_for(2 * SECOND);
+    };
+
+    for _ in 0..5 {
+        for follower in VOTERS.into_iter().filter(|id| *id != leader) {
+            stall(&mut cluster, follower, 2 * SECOND);
+        }
+        stall(&mut cluster, leader, 2 * SECOND);
+        assert_eq!(cluster.leader(), Some(leader));
+    }
+
+    stall(&mut cluster, leader, 5 * SECOND);
+    assert_ne!(cluster.leader(), Some(leader), "a much longer stall is tolerated");
 }
 
 #[test]
@@ -388,6 +412,34 @@ fn a_forwarded_write_that_waits_for_flow_control_is_done_once() {
     cluster.wait_for(slow, ticket).unwrap();
     cluster.run_for(3 * SECOND);
     assert_eq!(cluster.revision(leader), 2 + cluster.successes(leader) as i64);
+}
+
+#[test]
+fn a_request_waits_for_its_job_unless_its_member_may_never_see_the_job_end() {
+    let lose_leader: Fault = |cluster, id| cluster.members.retain(|other, _| *other == id);
+    let fill_disk: Fault = |cluster, id| {
+        cluster.members.get_mut(&id).unwrap().engine.disk.append(usize::MAX);
+        cluster.process(id, vec![measured(0, 1 << 30)]);
+    };
+
+    for fault in [lose_leader, fill_disk] {
+        let (mut cluster, leader, slow) = three_voters();
+        let puts = (0..=2 * limits::APPLY_STEP_KEYS).map(|n| put(&format!("k{n}"), 1));
+        cluster.request(leader, puts.collect());
+        cluster.run_for(SECOND);
+
+        // The member applies only the entry that starts the job.
+        cluster.hold_apply(slow);
+        let delete = DeleteRequest { range: KeyRange::prefix("k"), ..Default::default() };
+        let ticket = cluster.request(slow, vec![Command::Delete(delete).into()])[0];
+        cluster.run_for(SECOND);
+        cluster.apply_some(slow, 1);
+        cluster.run_for(60 * SECOND);
+        assert_eq!(cluster.response(slow, ticket), None);
+
+        fault(&mut cluster, slow);
+        assert!(matches!(cluster.wait_for(slow, ticket), Err(Error::Unknown(_))));
+    }
 }
 
 /// The most bytes that wait in memory at a follower that applies nothing. It catches up afterwards.

@@ -319,6 +319,18 @@ mod tests {
     }
 
     #[test]
+    fn a_checkpoint_that_is_still_current_is_not_made_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = crate::Tuning::default().memory.state_options();
+        let state = StateDb::open(&dir.path().join("state"), options).unwrap();
+        raft_kv_store::StateMachine::create(&state, &raft_kv_store::bench::genesis()).unwrap();
+        let all = CheckpointStore::new(dir.path()).unwrap();
+
+        assert_eq!(all.make(&state).unwrap(), all.make(&state).unwrap());
+        assert_eq!(all.count(), 1);
+    }
+
+    #[test]
     fn making_a_checkpoint_blocks_no_other_call() {
         let dir = tempfile::tempdir().unwrap();
         let all = CheckpointStore::new(dir.path()).unwrap();

@@ -12,8 +12,8 @@ use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    Annotation, CaRequest, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyRange,
-    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
+    Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyRange, NodeId,
+    PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
 };
 
 use super::context::{Service, needs_connection};
@@ -114,11 +114,7 @@ impl Service {
         match call {
             Request::LeaseKeepAlive(_) => (&self.renewals, 0),
             Request::Command { command, .. } => (&self.requests, command.size()),
-            Request::AskLeader
-            | Request::MemberRemove { force: false, .. }
-            | Request::Trust(CaRequest::PurgePlan { .. } | CaRequest::Purge(_)) => {
-                (&self.requests, MEMBER_CONNECTIONS_BYTES)
-            }
+            _ if call.policy().dials_members => (&self.requests, MEMBER_CONNECTIONS_BYTES),
             _ => (&self.requests, 0),
         }
     }

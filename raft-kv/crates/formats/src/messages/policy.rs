@@ -66,6 +66,9 @@ pub struct RequestPolicy<'a> {
     /// Whether a new cluster holds the request until it has enough voters. This applies to every
     /// change except changes to the members and to the tokens that admit them.
     pub needs_voters: bool,
+    /// Whether the handler opens its own connections to other members. The caller is charged for
+    /// their memory.
+    pub dials_members: bool,
 }
 
 /// The policy of a request that changes nothing.
@@ -100,6 +103,7 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
         waits_for_state: true,
         waits_for_replay: true,
         needs_voters: true,
+        dials_members: false,
     }
 }
 
@@ -118,6 +122,10 @@ impl RequestPolicy<'_> {
     /// a token before its members can join.
     pub(super) fn admits_members(self) -> Self {
         Self { needs_voters: false, ..self }
+    }
+
+    pub(super) fn dials_members(self) -> Self {
+        Self { dials_members: true, ..self }
     }
 
     pub(super) fn role(self, role: Role) -> Self {

@@ -113,7 +113,8 @@ requests! {
     /// Makes a learner a voter.
     9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// Removes a member permanently. A voter that still responds is removed only with `force`.
-    10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).admits_members();
+    10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> =
+        write(Admin, UpToDate).admits_members().dials_members();
     /// The responding member and its view of the cluster. Works without a leader.
     11 => Info -> Box<Info> = read(Named, Current).served_at_startup();
     /// A certificate for a client, for the public key in the certificate signing `request` (DER).
@@ -207,7 +208,8 @@ requests! {
         repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().served_at_startup();
     /// Information about the orchestrator that only the leader has. The handler checks access to
     /// the reserved keys.
-    52 => AskLeader -> crate::info::LeaderReport = read(Named, Current).served_without_state();
+    52 => AskLeader -> crate::info::LeaderReport =
+        read(Named, Current).served_without_state().dials_members();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
     /// Lists keys as a tree. The handler checks their prefix.
@@ -250,9 +252,9 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
         CaRequest::Status => read(Admin, UpToDate).served_at_startup(),
-        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => {
-            read(Admin, UpToDate)
-        }
+        CaRequest::Tokens | CaRequest::AutolockStatus => read(Admin, UpToDate),
+        CaRequest::PurgePlan { .. } => read(Admin, UpToDate).dials_members(),
+        CaRequest::Purge(_) => write(Admin, UpToDate).current_certificate().dials_members(),
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
         CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).served_at_startup(),
@@ -263,7 +265,6 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         | CaRequest::NodeRemove(_)
         | CaRequest::NodeReadmit(_)
         | CaRequest::Autolock(_)
-        | CaRequest::Purge(_)
         | CaRequest::UnlockKeyRotate(_) => write(Admin, UpToDate).current_certificate(),
         CaRequest::TokenAdd(_) | CaRequest::TokenRotate(_) => {
             write(Admin, UpToDate).current_certificate().admits_members()

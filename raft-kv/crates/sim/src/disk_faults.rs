@@ -172,7 +172,8 @@ const SEAL_BYTES: usize = 8;
 /// written part ends.
 fn written(disk: &SimDisk, prefix: &str) -> Vec<(String, u64)> {
     let mut names: Vec<String> = disk.list().unwrap_or_default();
-    names.retain(|name| name.starts_with(prefix));
+    // A file that is still being created holds no entries, and would sort as the newest.
+    names.retain(|name| name.starts_with(prefix) && !name.ends_with("-new"));
     names.sort();
 
     let used = |name: &String| {

@@ -102,7 +102,7 @@ async fn measure(args: &Args, case: Case, mut server: Server) -> Result<Outcome>
         value: data::value_of(VALUE_BYTES as usize),
         ..put_request(key(number))
     };
-    fill_with(&server, 0..values, 2, LoadMode::BatchesOf100, put).await?;
+    fill_with(&server, 0..values, 2, LoadMode::BATCHES, put).await?;
 
     let link = LinkConditions {
         rate: Some(args.mbit * 125_000),

@@ -238,7 +238,7 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
     for server in args.servers().into_iter().filter(|_| !report.rows.is_empty()) {
         let cluster = args.start(server, dir)?;
         ready(&cluster).await?;
-        fill(&cluster, KEYS, 1, LoadMode::BatchesOf100).await?;
+        fill(&cluster, KEYS, 1, LoadMode::BATCHES).await?;
         cluster.suspend()?;
         clusters.push((server, cluster));
     }

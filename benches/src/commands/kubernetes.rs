@@ -101,7 +101,7 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
     ready(&server).await?;
     eprintln!("kubernetes: {}: loading {} objects", server.name, args.objects);
     let object = |number| put(format!("/registry/pods/{number:09}").into(), OBJECT_BYTES);
-    fill_with(&server, 0..args.objects, 4, LoadMode::BatchesOf100, object).await?;
+    fill_with(&server, 0..args.objects, 4, LoadMode::BATCHES, object).await?;
 
     let channels: Vec<Channel> =
         server.endpoints.iter().map(|endpoint| server.channel(endpoint)).collect();

@@ -82,7 +82,7 @@ async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
             value: data::value_of(args.value_bytes),
             ..PutRequest::default()
         };
-        fill_with(&server, 0..events * args.watchers, 4, LoadMode::BatchesOf100, put).await?;
+        fill_with(&server, 0..events * args.watchers, 4, LoadMode::BATCHES, put).await?;
     }
 
     let mut cells = Vec::new();

@@ -63,8 +63,8 @@ impl Args {
             value: data::value_of(bytes),
             ..PutRequest::default()
         };
-        let loaders = LOADERS.min(LOAD_BYTES / (LoadMode::BatchesOf100.keys() * self.value_bytes));
-        fill_with(server, numbers, loaders, LoadMode::BatchesOf100, put).await
+        let loaders = LOADERS.min(LOAD_BYTES / (LoadMode::BATCHES.keys() * self.value_bytes));
+        Ok(fill_with(server, numbers, loaders, LoadMode::BATCHES, put).await?.total)
     }
 
     /// Prints the table row for a step that has processed `keys` keys.

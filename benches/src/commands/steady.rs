@@ -83,7 +83,7 @@ pub async fn run(args: Args) -> Result {
 /// Loads the keys, limits the disks to `speed` MiB/s if it is given, and then measures the puts.
 async fn measure(args: &Args, mut server: Server, speed: Option<u64>) -> Result<Run> {
     ready(&server).await?;
-    fill_with(&server, 0..KEYS, 4, LoadMode::BatchesOf100, put).await?;
+    fill_with(&server, 0..KEYS, 4, LoadMode::BATCHES, put).await?;
 
     // Data of the initial load must not be written during the measurement.
     rustix::fs::sync();

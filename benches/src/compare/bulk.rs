@@ -1,16 +1,14 @@
 //! Measures a bulk load, overwrites of the same keys, and a large delete.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use raft_kv_grpc::etcdserverpb::DeleteRangeRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
-use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
 use super::clusters::Server;
-use super::keys::{connections, key, put_request, ready};
+use super::keys::{LoadMode, LoadTimes, fill, key, put_request, ready};
 use super::metric::{Metrics, record_metric};
 use crate::error::Result;
 use crate::host::disk_written_bytes;
@@ -18,7 +16,7 @@ use crate::load::Load;
 use crate::stats::timed;
 
 const CLIENTS: u64 = 16;
-const PUTS_PER_TRANSACTION: u64 = 50;
+const TRANSACTIONS: LoadMode = LoadMode::Transactions(50);
 /// The name of each pass over the keys, as tables show it.
 const PASSES: [&str; 3] = ["bulk load", "bulk overwrite", "bulk overwrite"];
 /// The percentage of the keys that a single request then deletes.
@@ -33,45 +31,26 @@ const PUT_PAUSE: Duration = Duration::from_millis(10);
 pub async fn measure(server: &Server, keys: u64, dir: &Path, metrics: &mut Metrics) -> Result {
     let mut record = |name, unit, value| record_metric(server, (name, unit), vec![value], metrics);
     ready(server).await?;
-    let channels = connections(server, server.leader().await?, CLIENTS);
     let first_term = server.term().await?;
 
     for name in PASSES {
         let (written_before, cpu_before) = (disk_written_bytes(dir)?, server.cpu_time());
-        let (slowest, took) = timed(put_all(&channels, keys)).await?;
+        let LoadTimes { total, slowest } = fill(server, keys, CLIENTS, TRANSACTIONS).await?;
         let cpu = server.cpu_time().saturating_sub(cpu_before);
         let written = disk_written_bytes(dir)? - written_before;
 
-        record(name, "puts/s", keys as f64 / took.as_secs_f64());
+        record(name, "puts/s", keys as f64 / total.as_secs_f64());
         record(name, "slowest transaction, ms", slowest.as_secs_f64() * 1e3);
         record(name, "CPU µs for a put", cpu.as_secs_f64() * 1e6 / keys as f64);
         record(name, "disk bytes for a put", written as f64 / keys as f64);
     }
     record("bulk load and overwrites", "elections", (server.term().await? - first_term) as f64);
 
-    let (took, slowest_put_ms) = delete(&channels[0], keys * DELETED_PERCENT / 100).await?;
+    let leader = server.channel(&server.endpoints[server.leader().await?]);
+    let (took, slowest_put_ms) = delete(&leader, keys * DELETED_PERCENT / 100).await?;
     record("bulk delete", "s", took.as_secs_f64());
     record("bulk delete", "slowest concurrent put, ms", slowest_put_ms as f64);
     Ok(())
-}
-
-/// Puts each key once. Returns the latency of the slowest transaction.
-async fn put_all(channels: &[Channel], keys: u64) -> Result<Duration> {
-    let send = |(first, channel): (u64, &Channel)| {
-        let put = |number| RequestOp { request: Some(Op::RequestPut(put_request(key(number)))) };
-        let success = (first..keys.min(first + PUTS_PER_TRANSACTION)).map(put).collect();
-        let mut client = KvClient::new(channel.clone());
-        async move {
-            let began = Instant::now();
-            client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-            Ok::<_, tonic::Status>(began.elapsed())
-        }
-    };
-
-    let firsts = (0..keys).step_by(PUTS_PER_TRANSACTION as usize);
-    let latencies = stream::iter(firsts.zip(channels.iter().cycle()).map(send));
-    let longer = async |slowest: Duration, latency| Ok(slowest.max(latency));
-    Ok(latencies.buffered(CLIENTS as usize).try_fold(Duration::ZERO, longer).await?)
 }
 
 /// Deletes the first `keys` keys, while a client writes another key. Returns how long the delete

@@ -35,7 +35,7 @@ pub async fn queue(server: &Server, items: u64, during: Duration, metrics: &mut 
     let mut revision = 0;
     for first in (0..items).step_by(QUEUE_STEP as usize) {
         let end = items.min(first + QUEUE_STEP);
-        fill_with(server, first..end, 4, LoadMode::BatchesOf100, |number| put_request(key(number)))
+        fill_with(server, first..end, 4, LoadMode::BATCHES, |number| put_request(key(number)))
             .await?;
         let deleted = client.delete_range(DeleteRangeRequest {
             key: key(first),
@@ -86,7 +86,7 @@ pub async fn expiry(server: &Server, leases: u32, metrics: &mut Metrics) -> Resu
     stream::iter(1..=leases).map(grant).buffered(256).try_collect::<()>().await?;
 
     let leased = |number| PutRequest { lease: number as i64 + 1, ..put_request(key(number)) };
-    fill_with(server, 0..leases.into(), 4, LoadMode::BatchesOf100, leased).await?;
+    fill_with(server, 0..leases.into(), 4, LoadMode::BATCHES, leased).await?;
     tokio::time::sleep_until(due.into()).await;
 
     let mut client = KvClient::new(channel);

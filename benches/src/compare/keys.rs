@@ -65,30 +65,41 @@ pub async fn ready(server: &Server) -> Result {
 pub enum LoadMode {
     /// One key in each request.
     Puts,
-    /// A hundred keys in each transaction.
-    BatchesOf100,
+    /// This many keys in each transaction.
+    Transactions(u64),
 }
 
 impl LoadMode {
+    /// The fastest way to load keys.
+    pub const BATCHES: Self = Self::Transactions(100);
+
     /// The number of keys in each request.
     pub fn keys(self) -> u64 {
         match self {
             Self::Puts => 1,
-            Self::BatchesOf100 => 100,
+            Self::Transactions(keys) => keys,
         }
     }
 }
 
-/// Puts the keys 0 to `keys` with this many clients. Returns how long that took.
+/// How long it took to load keys.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadTimes {
+    /// The time for all keys.
+    pub total: Duration,
+    /// The latency of the slowest request.
+    pub slowest: Duration,
+}
+
+/// Puts the keys 0 to `keys` with this many clients.
 ///
 /// # Errors
 /// The first request that failed.
-pub async fn fill(server: &Server, keys: u64, clients: u64, mode: LoadMode) -> Result<Duration> {
+pub async fn fill(server: &Server, keys: u64, clients: u64, mode: LoadMode) -> Result<LoadTimes> {
     fill_with(server, 0..keys, clients, mode, |number| put_request(key(number))).await
 }
 
-/// Sends `put(number)` for each of `numbers`, using `clients` concurrent clients. Returns how long
-/// that took.
+/// Sends `put(number)` for each of `numbers`, using `clients` concurrent clients.
 ///
 /// # Errors
 /// The first request that failed.
@@ -98,19 +109,22 @@ pub async fn fill_with(
     clients: u64,
     mode: LoadMode,
     put: impl Fn(u64) -> PutRequest,
-) -> Result<Duration> {
-    let (began, end, step) = (Instant::now(), numbers.end, mode.keys());
+) -> Result<LoadTimes> {
     let channels = connections(server, 0, clients);
+    let (began, end, step) = (Instant::now(), numbers.end, mode.keys());
 
     let send = |(first, channel): (u64, &Channel)| {
         let (mut client, put) = (KvClient::new(channel.clone()), &put);
         async move {
+            let began = Instant::now();
             if mode == LoadMode::Puts {
-                return client.put(put(first)).await.map(drop);
+                client.put(put(first)).await?;
+            } else {
+                let op = |number| RequestOp { request: Some(Op::RequestPut(put(number))) };
+                let success = (first..end.min(first + step)).map(op).collect();
+                client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
             }
-            let op = |number| RequestOp { request: Some(Op::RequestPut(put(number))) };
-            let success = (first..end.min(first + step)).map(op).collect();
-            client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
+            Ok::<_, tonic::Status>(began.elapsed())
         }
     };
 
@@ -118,9 +132,11 @@ pub async fn fill_with(
     // `buffered` keeps every request within `clients` positions of the oldest unfinished request.
     // Independent clients would load at the pace of the fastest member, until the slowest member
     // fell so far behind that its clients timed out.
-    let sent = stream::iter(requests).buffered(clients as usize).try_collect::<()>().await;
-    sent.map_err(|status| format!("{}, loading: {status}", server.name))?;
-    Ok(began.elapsed())
+    let latencies = stream::iter(requests).buffered(clients as usize);
+    let longer = async |slowest: Duration, latency| Ok(slowest.max(latency));
+    let slowest = latencies.try_fold(Duration::ZERO, longer).await;
+    let slowest = slowest.map_err(|status| format!("{}, loading: {status}", server.name))?;
+    Ok(LoadTimes { total: began.elapsed(), slowest })
 }
 
 /// Waits until a new member has applied everything that the cluster had committed a moment earlier.

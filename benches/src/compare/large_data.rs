@@ -50,7 +50,7 @@ pub async fn measure(
     };
 
     ready(server).await?;
-    fill_with(server, 0..data.keys, 4, LoadMode::BatchesOf100, |number| data.put(number)).await?;
+    fill_with(server, 0..data.keys, 4, LoadMode::BATCHES, |number| data.put(number)).await?;
 
     let channel = server.channel(&server.endpoints[0]);
     let mut began = revision(&channel, false).await?;

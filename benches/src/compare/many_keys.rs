@@ -82,7 +82,7 @@ pub async fn measure(
 
 async fn load(cluster: &Server, dir: &Path, keys: u64, metrics: &mut Metrics) -> Result {
     let written = disk_written_bytes(dir);
-    let took = fill(cluster, keys, LOADERS, LoadMode::Puts).await?;
+    let took = fill(cluster, keys, LOADERS, LoadMode::Puts).await?.total;
     record_metric(cluster, LOAD, vec![keys as f64 / took.as_secs_f64()], metrics);
     tokio::time::sleep(REST).await;
 

@@ -2,8 +2,6 @@
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{self as unix, UnixDatagram};
 use std::sync::Mutex;
 
 const PORTS: Range<u16> = 10_000..30_000;
@@ -33,17 +31,15 @@ pub fn free_addr() -> Result<SocketAddr, String> {
     }
 }
 
-/// Reserves a block of ports by binding an abstract Unix socket that is named after the block. The
-/// kernel frees the name when this process exits. Each process starts its search at a different
-/// block, so that a block is rarely reused immediately.
+/// Reserves a block of ports by binding its first port, and returns the others. The kernel frees
+/// the block when this process exits. Each process starts its search at a different block, so that
+/// a block is rarely reused immediately.
 fn reserve() -> Option<Range<u16>> {
     let blocks = PORTS.step_by(PORTS_PER_BLOCK.into());
     let (count, skipped) = (blocks.len(), std::process::id() as usize % blocks.len());
     blocks.cycle().skip(skipped).take(count).find_map(|first| {
-        let name =
-            unix::SocketAddr::from_abstract_name(format!("raft-kv-test-ports-{first}")).ok()?;
-        std::mem::forget(UnixDatagram::bind_addr(&name).ok()?);
-        Some(first..first + PORTS_PER_BLOCK)
+        std::mem::forget(UdpSocket::bind(("127.0.0.1", first)).ok()?);
+        Some(first + 1..first + PORTS_PER_BLOCK)
     })
 }
 

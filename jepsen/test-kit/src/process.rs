@@ -17,7 +17,6 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use std::{env, thread};
 
-use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
@@ -56,7 +55,7 @@ impl Process {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_with_input(command: &Command, input: &[u8]) -> Result<Self, String> {
-        let files = || Ok([memory_file(input)?, memory_file(&[])?, memory_file(&[])?]);
+        let files = || Ok([unnamed_file(input)?, unnamed_file(&[])?, unnamed_file(&[])?]);
         let [stdin, out, log] =
             files().map_err(|error: io::Error| format!("the files for its output: {error}"))?;
         let child = spawn(command, false, stdin.1.into(), out.0, log.0)?;
@@ -333,10 +332,10 @@ pub fn tail(log: &Path) -> String {
     format!("; the end of its log:\n  {}", lines[from..].join("\n  "))
 }
 
-/// A file in memory that contains `content`, for writing and for reading. Only its owner can read
+/// A temporary file that contains `content`, for writing and for reading. Only its owner can read
 /// it, because commands that print a secret require that.
-fn memory_file(content: &[u8]) -> io::Result<(File, File)> {
-    let mut file = File::from(memfd_create("output", MemfdFlags::CLOEXEC)?);
+fn unnamed_file(content: &[u8]) -> io::Result<(File, File)> {
+    let mut file = tempfile::tempfile()?;
     file.set_permissions(Permissions::from_mode(0o600))?;
     file.write_all(content)?;
     let reader = File::open(path_of(&file))?;

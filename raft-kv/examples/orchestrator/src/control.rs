@@ -296,11 +296,12 @@ pub fn send(dir: &Path, command: &ManagerCommand) -> Result<Value, String> {
     exchange().map_err(|error| format!("no manager responds in {}: {error}", dir.display()))?
 }
 
-/// Returns a short path to the socket, which stays valid while the returned directory is open. The
-/// path goes through the directory's file descriptor, because a socket's path is limited to about
-/// 100 bytes, while the directory's own path can be much longer.
+/// Returns a path to the socket, which stays valid while the returned directory is open. A socket's
+/// path is limited to about 100 bytes, but the directory's own path can be much longer. On Linux,
+/// the path therefore goes through the directory's file descriptor.
 fn socket_path(dir: &Path) -> io::Result<(File, PathBuf)> {
     let open_dir = File::open(dir)?;
-    let path = format!("/proc/self/fd/{}/orchestrator.sock", open_dir.as_raw_fd());
-    Ok((open_dir, path.into()))
+    let short_dir = PathBuf::from(format!("/proc/self/fd/{}", open_dir.as_raw_fd()));
+    let dir = if cfg!(target_os = "linux") { &short_dir } else { dir };
+    Ok((open_dir, dir.join("orchestrator.sock")))
 }

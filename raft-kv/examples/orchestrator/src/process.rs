@@ -247,7 +247,14 @@ fn kill_remaining(dir: &Path) -> io::Result<bool> {
 }
 
 /// Returns all processes whose [`WORKER_VARIABLE`] names `dir`.
+///
+/// Only Linux has `/proc`. On other systems, [`GUARD`] still kills each task's process group, but a
+/// process that has left its group survives.
 fn remaining(dir: &Path) -> io::Result<Vec<Pid>> {
+    if !cfg!(target_os = "linux") {
+        return Ok(Vec::new());
+    }
+
     let mark = format!("{WORKER_VARIABLE}={}", dir.display()).into_bytes();
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {

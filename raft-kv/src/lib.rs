@@ -44,18 +44,21 @@
 //
 //   tests          several members in one process
 //   testing        a cluster for the tests of users
+//   start          how a member creates, joins or reopens a cluster, and starts its tasks
+//   listener       accepts QUIC connections, and reads their requests
 //   orchestration  the typed layer of that crate, on a `Client`
+//   node           `Node`: the handle of a running member, and its shutdown
+//   archiver       the loop that keeps a continuous archive up to date
 //   client         `Client` and `LocalMember`
-//   service        permissions and handlers of all requests; `Node`, which runs a member
+//   alerts         the checks that raise alerts about members and the cluster
+//   requests       the permissions and the handler of each request
 //   recovery       repair after disk damage, and new epochs after the loss of a quorum
-//   backup         backups, archives and restores
+//   backup         the files of backups and archives, and restores from them
 //   ca             issues and renews certificates, checks tokens, rotates the root
-//   member         the running member: configuration, data directory, keys, proposals and reads
-//   runtime        the threads around the engine: Raft, log, apply, snapshots
+//   member         what a member owns: its settings, memory, disk, health and peer connections
+//   threads        the threads around the engine: Raft, log, apply, flush
 //   error          the errors of starts, backups, restores and checks
 //   logging        the queue between `tracing` and standard error
-//
-// There is one call in the other direction: a `Node` starts the background tasks of `orchestration`.
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
 // process or over QUIC. An error says whether the request was rejected, not done, or has an unknown
@@ -69,21 +72,26 @@
 // These macros can block and panic. `logging` has replacements.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod alerts;
+mod archiver;
 mod backup;
 mod ca;
 mod client;
 mod error;
 pub mod limits;
+mod listener;
 pub mod logging;
 mod member;
+mod node;
 pub mod orchestration;
 mod recovery;
-mod runtime;
-mod service;
+mod requests;
+mod start;
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod text;
+mod threads;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
@@ -91,6 +99,7 @@ pub use client::{Client, Events, LocalMember, Watch};
 pub use error::{DataDirError, StartError};
 pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
+pub use node::Node;
 pub use raft_kv_pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
 pub use raft_kv_types::error::{Error, NotDone, Rejection, Stopped, Unknown};
@@ -99,7 +108,6 @@ pub use raft_kv_types::{
     KeyValue, Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse,
     Revision, Role, Term, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
-pub use service::node::Node;
 
 /// Users, roles and permissions, which work as in etcd. Read them with [`Client::query_auth`], and
 /// change them with [`Client::change_auth`].
@@ -118,7 +126,7 @@ pub use service::node::Node;
 /// # }
 /// ```
 pub mod auth {
-    pub use crate::service::access::auth::hash_password;
+    pub use crate::requests::access::auth::hash_password;
     pub use raft_kv_types::error::AuthRejection;
     pub use raft_kv_types::{
         AuthChange, AuthQuery, AuthQueryResponse, Caller, PasswordHash, Permission, PermissionKind,
@@ -197,7 +205,7 @@ pub mod certificates {
     pub use crate::ca::custom_root::read_custom_root;
     pub use crate::client::NewRotation;
     pub use crate::member::disk::unlock::{is_locked, running_unlock_key, unlock};
-    pub use crate::service::node::{credentials_of, credentials_unlocked};
+    pub use crate::node::{credentials_of, credentials_unlocked};
     pub use raft_kv_pki::renewal_status::RenewalStatus;
     pub use raft_kv_pki::{
         ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey, read_credentials,
@@ -254,7 +262,7 @@ pub mod config {
     };
     pub use crate::member::disk::data_dir::holds_member;
     pub use crate::member::network::addresses::check_advertised;
-    pub use crate::service::node::{check_stored_name, stored_config};
+    pub use crate::node::{check_stored_name, stored_config};
     pub use raft_kv_engine::flush_schedule::LogRetention;
     pub use raft_kv_formats::node_config::{AddrSource, NodeConfig, check_addr, check_name};
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
@@ -303,7 +311,7 @@ pub mod history {
 /// ```
 pub mod kv {
     pub use crate::client::RangeStream;
-    pub use crate::service::handlers::ranges::RangeChunk;
+    pub use crate::requests::handlers::ranges::RangeChunk;
     pub use raft_kv_types::{
         CompareField, CompareOp, CompareTarget, IdempotencyKey, LeaseStatus, RevisionEvents,
         SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
@@ -338,8 +346,8 @@ pub mod locks {
 pub mod monitoring {
     pub use crate::member::health::metrics::MemberMetrics;
     pub use crate::member::memory_shares::MemoryShare;
-    pub use crate::runtime::{EventCounts, StageDurations};
-    pub use crate::service::memory_use::MemoryUse;
+    pub use crate::requests::memory_use::MemoryUse;
+    pub use crate::threads::{EventCounts, StageDurations};
     pub use raft_kv_engine::pending_requests::ProposalCounts;
     pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
     pub use raft_kv_net::PeerTraffic;
@@ -430,11 +438,11 @@ pub mod serving {
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::orchestration::leader_tasks::start_worker_monitor;
-    pub use crate::runtime::request_permit::RequestPermit;
-    pub use crate::runtime::stages::{Stage, StageRecorder};
-    pub use crate::service::access::token_uses::TokenInUse;
-    pub use crate::service::handlers::renewals::{ClusterTrust, TrustWatch};
-    pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
+    pub use crate::requests::access::token_uses::TokenInUse;
+    pub use crate::requests::handlers::renewals::{ClusterTrust, TrustWatch};
+    pub use crate::requests::handlers::watch_set::{RevisionPart, WatchSet};
+    pub use crate::threads::request_permit::RequestPermit;
+    pub use crate::threads::stages::{Stage, StageRecorder};
 
     /// The interface through which `raft-kv-migration` imports and exports the data of etcd.
     pub mod migration {
@@ -449,14 +457,14 @@ pub mod serving {
             ETCD_DIR, KEPT_ETCD_DIR, MEMBERS_FILE, write_etcd_guard_file,
         };
         pub use crate::member::disk::staging::{Staging, StagingPurpose};
-        pub use crate::service::handlers::export::{ExportStream, SendBlock};
-        pub use crate::service::start::conversion_peers::{
+        pub use crate::requests::handlers::export::{ExportStream, SendBlock};
+        pub use crate::start::conversion_peers::{
             ConversionPeers, PeerState, listed_members, review_settings, settle_address,
         };
-        pub use crate::service::start::gate::voters_of_new_cluster;
-        pub use crate::service::start::import::{
+        pub use crate::start::gate::voters_of_new_cluster;
+        pub use crate::start::import::{
             ImportedCluster, RecordSource, restore_records, stage_records,
         };
-        pub use crate::service::start::wait_log::WaitLog;
+        pub use crate::start::wait_log::WaitLog;
     }
 }

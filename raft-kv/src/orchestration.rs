@@ -97,7 +97,7 @@ use raft_kv_types::{
 pub use system_clock::SystemClock;
 
 use crate::client::{Client, Watch};
-use crate::service::node::Node;
+use crate::node::Node;
 use raft_kv_remote::outgoing::unexpected;
 
 /// The handle that a [`Controller`] passes to your function. It has all methods of an
@@ -138,7 +138,7 @@ impl Node {
     /// members. The controller's failures are reported as alerts and metrics.
     pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
         let controller = Controller::new(name, self.orchestrator(), self.leadership());
-        self.service().member.controllers.lock().push(Box::new(controller.observer()));
+        self.service().member.orchestration.add_controller(Box::new(controller.observer()));
         controller
     }
 }

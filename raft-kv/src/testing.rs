@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::StartError;
 use crate::member::config::{Config, Tuning};
-use crate::service::node::Node;
+use crate::node::Node;
 
 /// How long a start or an election may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
 //! A restore writes only data. The member in its directory is provisional: it has no name or
-//! address unless the restore was given one. `service/start/restored_member.rs` completes it at its
+//! address unless the restore was given one. `start/restored_member.rs` completes it at its
 //! first start.
 
 use raft_kv_formats::node_config::{AddrSource, NodeConfig, check_addr, check_name};

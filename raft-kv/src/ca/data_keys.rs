@@ -121,7 +121,7 @@ impl Ca {
 
     /// Locks or unlocks this member's disk if the unlock key has changed.
     fn lock_disk(&self, sealing: &SealingState) -> Result<(), Error> {
-        if self.member.keystore.version() < sealing.version {
+        if self.keystore.version() < sealing.version {
             let unlock = self.unlock_key(sealing)?;
             let credentials = self.member.trust.credentials();
             self.on_disk(|keystore| {
@@ -138,7 +138,7 @@ impl Ca {
         change: impl FnOnce(&Keystore) -> Result<T, StorageFailure>,
     ) -> Result<T, Error> {
         // Blocking is acceptable here, because the file is small and rarely changes.
-        change(&self.member.keystore).map_err(|failed| {
+        change(&self.keystore).map_err(|failed| {
             let error = Error::Stopped(failed.into());
             self.member.runtime.fail(error.clone());
             error

@@ -26,6 +26,7 @@ use super::external_signer::{LeafRequest, Signer};
 use super::join_rate_limit::JoinRateLimiter;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
+use crate::member::disk::keystore::Keystore;
 use crate::member::network::addresses::hosts_of;
 
 /// The encryption context of the CA key.
@@ -41,6 +42,8 @@ const MAX_ATTEMPTS: usize = 3;
 #[derive(Clone)]
 pub(crate) struct Ca {
     pub(crate) member: Arc<MemberContext>,
+    /// The keys and credentials on this member's disk.
+    pub(crate) keystore: Arc<Keystore>,
     /// Failed joins at this member.
     pub(crate) join_limiter: Arc<JoinRateLimiter>,
     /// Validity of certificates issued here.

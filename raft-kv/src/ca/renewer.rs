@@ -168,7 +168,7 @@ impl MemberRenewer {
             let (trusted, predecessors) = member.read(|view| {
                 Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::predecessors(view)?))
             })?;
-            let mut hosts = hosts_of(&member.addr, &member.client_url);
+            let mut hosts = hosts_of(&member.started_with.addr, &member.started_with.client_url);
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
             let signer = self.ca.leaf_signer();
             self.apply_credentials(

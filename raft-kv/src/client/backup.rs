@@ -1,9 +1,12 @@
 //! Writes full backups of the cluster to files or to object storage.
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{ArchivedRecords, call};
 use raft_kv_pki::BackupKey;
-use raft_kv_types::BackupReport;
+use raft_kv_store::archive::PageReader;
+use raft_kv_types::error::Error;
 use raft_kv_types::time::to_millis;
+use raft_kv_types::{BackupReport, Header, Index};
 use tokio::sync::mpsc;
 
 use super::backup_content::BackupContent;
@@ -83,6 +86,32 @@ impl Client {
         self.report_backup(BackupReport::Completed { time, root, due: None }).await;
         Ok(summary)
     }
+
+    /// Tells the cluster that its archiver has been stopped permanently, which ends the alert
+    /// `backup-overdue`. If an archiver is still running or is started later, the cluster monitors
+    /// it again. Requires an administrator.
+    ///
+    /// # Errors
+    /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
+    pub async fn retire_archiver(&self) -> Result<Header, Error> {
+        Ok(self.send(call::RecordBackup(BackupReport::ArchiverRetired)).await?.0)
+    }
+
+    /// Returns what a member reports about the current state along with any page of records: its
+    /// time, the active root, and the content that only an encrypted backup can restore. Unlike the
+    /// status of a member, this report is never out of date.
+    pub(crate) async fn archive_status(&self) -> Result<ArchivedRecords, Error> {
+        // No record has changed after the highest index, so the page is empty.
+        let page = PageReader::new(Index::MAX).request;
+        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1)
+    }
+
+    /// Sends a report. A failure is only logged, because it does not affect the backup itself.
+    pub(crate) async fn report_backup(&self, report: BackupReport) {
+        if let Err(error) = self.send(call::RecordBackup(report)).await {
+            tracing::warn!(%error, "failed to report the status of the backups to the cluster");
+        }
+    }
 }
 
 async fn create(
@@ -102,7 +131,7 @@ async fn create(
 }
 
 /// Writes a full backup to a partial file. The disk is written on another thread.
-pub(super) async fn write_full(
+pub(crate) async fn write_full(
     part: PartialFile,
     mut content: BackupContent,
     key: Option<&BackupKey>,

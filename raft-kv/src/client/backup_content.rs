@@ -11,7 +11,7 @@ use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Client, ClientBackend};
-use crate::service::handlers::backup::BlockReceiver;
+use crate::requests::handlers::backup::BlockReceiver;
 
 /// A transfer without progress for this long is aborted.
 const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

@@ -29,8 +29,8 @@ use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
 use crate::member::requests_in_progress::InProgress;
-use crate::service::access::origin::RequestOrigin;
-use crate::service::opaque::Opaque;
+use crate::requests::access::origin::RequestOrigin;
+use crate::requests::opaque::Opaque;
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's
 /// own timeout would hide the member's more informative error.
@@ -41,7 +41,7 @@ pub(crate) enum ClientBackend {
     Remote(Arc<RemoteConnection>),
 }
 
-/// A client of the cluster. Use [`Node::client`](crate::service::node::Node::client) for the member
+/// A client of the cluster. Use [`Node::client`](crate::node::Node::client) for the member
 /// in this process, or [`connect`](Self::connect) for remote members. Clones are cheap, and share
 /// one connection.
 ///
@@ -233,7 +233,7 @@ impl Client {
     /// is in this process, its shutdown waits until the result is dropped.
     pub(super) fn begin_release(&self) -> Option<InProgress> {
         let ClientBackend::Local(here) = self.backend() else { return None };
-        Some(here.service().ok()?.member.releases.begin())
+        Some(here.service().ok()?.releases.begin())
     }
 
     /// The origin of the requests: this process, unless it serves others.
@@ -547,7 +547,7 @@ impl Client {
         self.open_watch(request, with_authors).await
     }
 
-    pub(super) async fn open_watch(
+    pub(crate) async fn open_watch(
         &self,
         request: WatchRequest,
         with_authors: bool,

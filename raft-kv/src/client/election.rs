@@ -18,7 +18,7 @@ use raft_kv_types::{
 
 use super::client::Client;
 use super::watch::Watch;
-use crate::runtime::request_permit::RequestPermit;
+use crate::threads::request_permit::RequestPermit;
 
 /// The TTL of the lease that is granted to a candidate that has none. This lease is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);

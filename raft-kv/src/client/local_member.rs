@@ -15,13 +15,12 @@ use super::client::{Client, ClientBackend};
 use super::weak_service::WeakService;
 use crate::member::health::metrics::MemberMetrics;
 use crate::member::memory::Memory;
-use crate::service::access::origin::RequestOrigin;
-use crate::service::memory_use::MemoryUse;
-use crate::service::node::Node;
-use crate::service::opaque::Opaque;
+use crate::requests::access::origin::RequestOrigin;
+use crate::requests::memory_use::MemoryUse;
+use crate::requests::opaque::Opaque;
 
 /// The member that runs in this process, as returned by
-/// [`Node::local`](crate::service::node::Node::local). It reports the member's local state without
+/// [`Node::local`](crate::node::Node::local). It reports the member's local state without
 /// contacting other members, and dereferences to a [`Client`] for ordinary requests.
 ///
 /// If your program serves requests from its own users, send them with
@@ -63,7 +62,7 @@ impl From<LocalMember> for Client {
     reason = "a declared `Send` is not proved again by each caller; see `Opaque`"
 )]
 impl LocalMember {
-    pub(super) fn new(here: WeakService) -> Self {
+    pub(crate) fn new(here: WeakService) -> Self {
         let here = Opaque::new(here);
         Self { client: Client::new(ClientBackend::Local(here.clone())), here }
     }
@@ -144,12 +143,12 @@ impl LocalMember {
         self.here.service().map(|service| service.memory_use()).unwrap_or_default()
     }
 
-    /// The same as [`Node::leadership`](crate::service::node::Node::leadership).
+    /// The same as [`Node::leadership`](crate::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
     }
 
-    /// The same as [`Node::watch_alerts`](crate::service::node::Node::watch_alerts).
+    /// The same as [`Node::watch_alerts`](crate::node::Node::watch_alerts).
     pub fn watch_alerts(&self) -> watch::Receiver<Vec<Alert>> {
         self.here.alerts.clone()
     }
@@ -180,7 +179,7 @@ impl LocalMember {
     /// # Errors
     /// Fails if the member has stopped.
     pub fn controllers(&self) -> Result<Vec<raft_kv_orchestration::ControllerStatus>, Error> {
-        Ok(self.here.service()?.member.controller_statuses())
+        Ok(self.here.service()?.member.orchestration.controllers())
     }
 
     /// Whether this member is a read replica. A replica is a learner in Raft, but it serves all
@@ -209,53 +208,19 @@ impl LocalMember {
 
     pub(crate) fn set_counts(&self, counts: Option<raft_kv_orchestration::ObjectCounts>) {
         if let Ok(service) = self.here.service() {
-            *service.member.fleet_counts.lock() = counts;
+            *service.member.orchestration.leader_counts.lock() = counts;
         }
     }
 
     /// Returns this member's latest count of objects, tasks and workers, if it is the leader.
     #[doc(hidden)] // for the metrics of raft-kv-server
     pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.here.service().ok()?.member.fleet_counts.lock().clone()
+        self.here.service().ok()?.member.orchestration.leader_counts.lock().clone()
     }
 }
 
 impl std::fmt::Debug for LocalMember {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("LocalMember")
-    }
-}
-
-impl Node {
-    /// Returns a client that sends its requests through this member, with all of the member's
-    /// permissions. Unlike an external client, it can write the keys below `_rk/`, which hold tasks
-    /// and state. Do not write those keys directly, because an invalid value makes its object
-    /// unreadable; use [`orchestrator`](Self::orchestrator) instead.
-    pub fn client(&self) -> Client {
-        self.local().into()
-    }
-
-    /// Returns the cluster's active alerts, with the critical ones first, and notifies you whenever
-    /// they change. This is the list that [`Client::alerts`] returns, and it is available even
-    /// without a quorum. Once the member has stopped, the list no longer changes.
-    ///
-    /// ```no_run
-    /// # async fn example(node: raft_kv::Node) {
-    /// let mut alerts = node.watch_alerts();
-    /// while alerts.changed().await.is_ok() {
-    ///     for alert in alerts.borrow_and_update().iter() {
-    ///         println!("{}: {}", alert.kind.as_str(), alert.text);
-    ///     }
-    /// }
-    /// # }
-    /// ```
-    pub fn watch_alerts(&self) -> watch::Receiver<Vec<Alert>> {
-        self.local().watch_alerts()
-    }
-
-    /// Returns the operations that are available only in this process, such as reading the member's
-    /// local state.
-    pub fn local(&self) -> LocalMember {
-        LocalMember::new(WeakService::new(self.service()))
     }
 }

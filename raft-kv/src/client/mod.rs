@@ -1,11 +1,8 @@
 //! [`Client`]: the same methods in the process of a member and over QUIC.
 
-mod archiver;
 mod auth;
 mod backup;
-mod backup_changes;
 mod backup_content;
-mod backup_reports;
 mod certificates;
 #[allow(clippy::module_inception)]
 mod client;
@@ -26,6 +23,7 @@ mod session;
 mod watch;
 mod weak_service;
 
+pub(crate) use backup::write_full;
 pub use certificates::NewRotation;
 pub use client::Client;
 pub use election::{Candidate, CandidateKey, Election};
@@ -37,3 +35,4 @@ pub use rollback_points::NewPoint;
 pub use server_support::AdminAction;
 pub use session::{Lock, Session};
 pub use watch::Watch;
+pub(crate) use weak_service::WeakService;

@@ -18,12 +18,11 @@ use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, Readmi
 use super::local_member::LocalMember;
 use crate::ca::enroll::{AcceptedEnrollment, Port};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CERTIFICATE_REQUEST_BYTES, OPEN_REQUEST_BYTES};
-use crate::runtime::request_permit::RequestPermit;
-use crate::service::access::origin::RequestOrigin;
-use crate::service::context::Service;
-use crate::service::handlers::renewals::{TrustWatch, no_certificate, renew};
-use crate::service::server::stranger;
-use crate::service::start::gate::wait_for_voters;
+use crate::requests::access::origin::RequestOrigin;
+use crate::requests::access::origin::stranger;
+use crate::requests::context::Service;
+use crate::requests::handlers::renewals::{TrustWatch, no_certificate, renew};
+use crate::threads::request_permit::RequestPermit;
 
 /// The caller that pays for all enrollments with a valid token, whose nodes have no ID yet.
 const ENROLLING_NODES: NodeId = NodeId(0);
@@ -51,7 +50,7 @@ async fn accept_enrollment(
     from: SocketAddr,
     request: EnrollRequest,
 ) -> Result<(AcceptedEnrollment, RequestPermit), Error> {
-    wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
+    service.member.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
     // No proof is valid for a random session ID, so a request that needs a proof is refused.
     let session = TlsSessionId(rand::random());
     let accepted = service.ca.accept_enrollment(Port::Client, from.ip(), &session, request).await?;

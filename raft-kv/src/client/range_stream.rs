@@ -8,7 +8,7 @@ use raft_kv_store::count_cache::range_after;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
 
-use crate::service::handlers::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
+use crate::requests::handlers::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
 use raft_kv_remote::connection::RemoteConnection;
 use raft_kv_remote::outgoing::content_of;
 

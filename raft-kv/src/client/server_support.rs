@@ -22,10 +22,10 @@ use super::local_member::LocalMember;
 use crate::backup::export::Export;
 use crate::error::BackupError;
 use crate::member::health::background_tasks::BackgroundTasks;
-use crate::service::access::origin::RequestOrigin;
-use crate::service::access::token_uses::TokenInUse;
-use crate::service::handlers::export::{ExportStream, SendBlock};
-use crate::service::handlers::watch_set::WatchSet;
+use crate::requests::access::origin::RequestOrigin;
+use crate::requests::access::token_uses::TokenInUse;
+use crate::requests::handlers::export::{ExportStream, SendBlock};
+use crate::requests::handlers::watch_set::WatchSet;
 
 /// An action that an administrator is about to take; see [`LocalMember::may_perform`].
 #[derive(Clone, Debug)]

@@ -18,7 +18,7 @@ use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::service::handlers::watch::LocalWatch;
+use crate::requests::handlers::watch::LocalWatch;
 use raft_kv_remote::connection::{OpenStream, RemoteConnection};
 use raft_kv_remote::outgoing::{decode_response, unexpected};
 
@@ -83,7 +83,7 @@ impl Watch {
     }
 
     /// Like [`next`](Self::next), with the authors if the watch was opened with them.
-    pub(super) async fn next_with_authors(&mut self) -> Result<Option<AuthoredBatch>, Error> {
+    pub(crate) async fn next_with_authors(&mut self) -> Result<Option<AuthoredBatch>, Error> {
         if self.ended {
             return Ok(None);
         }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::member::health::background_tasks::TaskRegistry;
 use crate::member::health::freshness::Freshness;
-use crate::service::context::Service;
+use crate::requests::context::Service;
 
 /// Reference to a member that may have ended.
 pub(crate) struct WeakService {
@@ -48,7 +48,7 @@ impl WeakService {
     /// # Errors
     /// [`Error::Stopped`], because no later request can succeed either.
     pub(crate) fn service(&self) -> Result<Arc<Service>, Error> {
-        let is_present = |service: &Arc<Service>| !service.member.is_gone.load(Ordering::Relaxed);
+        let is_present = |service: &Arc<Service>| !service.is_gone.load(Ordering::Relaxed);
         self.service.upgrade().filter(is_present).ok_or_else(|| match &*self.ended.borrow() {
             Some(failure @ Error::Stopped(_)) => failure.clone(),
             _ => Error::Stopped("this client's member was shut down or dropped".into()),

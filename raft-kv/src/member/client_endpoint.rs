@@ -8,9 +8,9 @@ use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 
 use super::config::{Config, Overrides};
+use super::disk::data_dir::DataDir;
+use super::network::addresses::{advertised_client, client_url, host_of};
 use crate::error::StartError;
-use crate::member::disk::data_dir::DataDir;
-use crate::member::network::addresses::{advertised_client, client_url, host_of};
 
 /// The socket of the etcd API and its advertised address.
 pub(crate) struct ClientEndpoint {

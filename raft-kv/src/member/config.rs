@@ -16,10 +16,10 @@ use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
 use zeroize::Zeroizing;
 
 use super::memory::Memory;
+use super::memory_shares::MemoryShare;
+use super::network::addresses::advertised;
 use crate::error::StartError;
 use crate::limits;
-use crate::member::memory_shares::MemoryShare;
-use crate::member::network::addresses::advertised;
 
 /// The configuration of a member.
 ///

@@ -10,36 +10,59 @@ use parking_lot::Mutex;
 use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_net::{LiveTrust, SnapshotTransfers};
 use raft_kv_pki::Keyring;
-use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
-    TransferCounts,
+    CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, RangeRequest,
+    Revision, TransferCounts,
 };
 use rand::RngCore;
 use tokio::sync::watch;
 
-use crate::member::consistency::Consistency;
-use crate::member::direct_gets::DirectGets;
 use crate::member::disk::disk_monitor::DiskMonitor;
-use crate::member::disk::keystore::Keystore;
 use crate::member::health::alert_list::AlertList;
 use crate::member::health::background_tasks::TaskRegistry;
 use crate::member::health::freshness::Freshness;
+use crate::member::health::orchestration_status::OrchestrationStatus;
 use crate::member::network::other_members::OtherMembers;
 use crate::member::renewals::Renewals;
-use crate::member::requests_in_progress::RequestsInProgress;
-use crate::runtime::NodeRuntime;
+use crate::threads::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+
+/// How often a request checks whether a new cluster has enough voters.
+const FORMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a cluster does not [accept changes](MemberContext::accepts_changes) yet.
 pub(crate) const AWAITING_VOTERS: &str = "the cluster is new or restored, and accepts no changes \
     until more of its members vote; start them with empty data directories";
 
-type ControllerObserver = Box<dyn Fn() -> Option<raft_kv_orchestration::ControllerStatus> + Send>;
+/// How recent the result of a read has to be. The terms are etcd's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Consistency {
+    /// The read sees every write that was acknowledged before it began, which needs a quorum.
+    Linearizable,
+    /// The read sees the member's own state, which may be out of date.
+    Serializable,
+}
+
+impl Consistency {
+    pub(crate) fn of(request: &RangeRequest) -> Self {
+        if request.serializable { Self::Serializable } else { Self::Linearizable }
+    }
+}
+
+/// The addresses that a member was started with.
+pub(crate) struct StartAddresses {
+    /// Its address for other members. The cluster may have recorded another address since;
+    /// see [`MemberContext::record`].
+    pub(crate) addr: String,
+    /// The URL of its etcd API; empty if it has none.
+    pub(crate) client_url: String,
+    /// Whether the cluster has recorded `addr`, so that a different record is newer.
+    pub(crate) is_announced: AtomicBool,
+}
 
 /// The state that the request handlers and background tasks of a running member share.
 pub(crate) struct MemberContext {
@@ -47,15 +70,7 @@ pub(crate) struct MemberContext {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
     pub(crate) name: String,
-    /// The address that the member was started with. The cluster may have recorded another address
-    /// since; see [`record`](Self::record).
-    pub(crate) addr: String,
-    /// The addresses of other members that it was started with.
-    pub(crate) listed: Vec<String>,
-    /// The URL of its etcd API; empty if it has none.
-    pub(crate) client_url: String,
-    /// Whether the cluster has recorded `addr`, so that a different record is newer.
-    pub(crate) announced: AtomicBool,
+    pub(crate) started_with: StartAddresses,
     /// Whether the cluster accepts changes; see [`accepts_changes`](Self::accepts_changes).
     pub(crate) formed: AtomicBool,
     /// Whether it has replayed its log since its start; see `start/replay.rs`.
@@ -68,30 +83,18 @@ pub(crate) struct MemberContext {
     /// Members that are being added again under a new ID, with the number of attempts in progress.
     /// Their old connections stay open until they have the response.
     pub(crate) rejoining: Mutex<BTreeMap<NodeId, usize>>,
-    /// Key counts of recently answered range requests.
-    pub(crate) counts: Mutex<CountCache>,
-    pub(crate) direct_gets: DirectGets,
     /// Data encryption keys of the cluster's secrets.
     pub(crate) keyring: Keyring,
-    /// The keys and credentials on this member's disk.
-    pub(crate) keystore: Arc<Keystore>,
     /// The disk with its data directory.
     pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) alerts: AlertList,
-    /// The controllers of the program that runs this member.
-    pub(crate) controllers: Mutex<Vec<ControllerObserver>>,
-    /// The requests that release the locks and sessions which this process has dropped.
-    pub(crate) releases: RequestsInProgress,
-    /// Whether the `Node` has been dropped. Open watches can keep this context alive beyond that.
-    pub(crate) is_gone: AtomicBool,
+    pub(crate) orchestration: OrchestrationStatus,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// The health of its background tasks.
     pub(crate) tasks: Arc<TaskRegistry>,
-    /// If this member leads: the objects, tasks and workers that it has counted last.
-    pub(crate) fleet_counts: Mutex<Option<raft_kv_orchestration::ObjectCounts>>,
     /// The nodes that keep their certificates current through this member.
     pub(crate) renewals: Arc<Renewals>,
 }
@@ -127,12 +130,14 @@ impl MemberContext {
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
     /// new address, that address is returned even before it is recorded.
     pub(crate) fn record(&self) -> Result<MemberRecord, Error> {
-        let recorded = self.recorded(self.me)?.filter(|_| self.announced.load(Ordering::Acquire));
+        let recorded = self
+            .recorded(self.me)?
+            .filter(|_| self.started_with.is_announced.load(Ordering::Acquire));
         Ok(recorded.unwrap_or_else(|| MemberRecord {
             id: self.me,
             name: self.name.clone(),
-            addr: self.addr.clone(),
-            client_url: self.client_url.clone(),
+            addr: self.started_with.addr.clone(),
+            client_url: self.started_with.client_url.clone(),
         }))
     }
 
@@ -245,6 +250,22 @@ impl MemberContext {
             self.formed.store(true, Ordering::Relaxed);
         }
         self.formed.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the cluster [accepts changes](Self::accepts_changes).
+    pub(crate) async fn wait_for_voters(&self, timeout: Duration) -> Result<(), Error> {
+        // This member would know nothing about the cluster until its snapshot has arrived.
+        if !self.has_state() {
+            return Err(Error::NotDone(NotDone::NoState));
+        }
+
+        let formed = async {
+            while !self.accepts_changes() {
+                tokio::time::sleep(FORMATION_POLL_INTERVAL).await;
+            }
+        };
+        let not_formed = |_| Error::NotDone(NotDone::Unreachable(AWAITING_VOTERS.into()));
+        tokio::time::timeout(timeout, formed).await.map_err(not_formed)
     }
 
     /// Whether this member is the leader and ready for its duties.

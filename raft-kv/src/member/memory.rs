@@ -13,7 +13,7 @@ use crate::limits::{
     DEFAULT_MEMORY_BYTES, MAX_HANDSHAKES, MAX_LEASES, MAX_WAITING_BYTES, MAX_WATCH_MATCHES,
     MAX_WATCHERS, MEMORY_PER_LOG_ENTRY, MIN_MEMORY_BYTES, WATCHER_KEY_BYTES,
 };
-use crate::runtime::WatchCapacity;
+use crate::threads::WatchCapacity;
 
 /// The memory for the timer of one lease, in bytes.
 const LEASE_BYTES: usize = 64;

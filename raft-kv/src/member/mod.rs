@@ -4,9 +4,7 @@
 pub(crate) mod client_endpoint;
 pub(crate) mod clock;
 pub(crate) mod config;
-pub(crate) mod consistency;
 pub(crate) mod context;
-pub(crate) mod direct_gets;
 pub(crate) mod disk;
 pub(crate) mod health;
 pub(crate) mod memory;

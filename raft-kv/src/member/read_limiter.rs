@@ -11,8 +11,8 @@ use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 
 use crate::limits;
-use crate::runtime::NodeRuntime;
-use crate::runtime::request_permit::RequestPermit;
+use crate::threads::NodeRuntime;
+use crate::threads::request_permit::RequestPermit;
 
 /// Limits concurrent blocking reads. The limit is shared by all members of the process, as is the
 /// thread pool.

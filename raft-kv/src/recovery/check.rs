@@ -24,7 +24,7 @@ use crate::member::disk::local_socket::MONITORING_SOCKET;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::metadata_copies::COPIES_FILE;
 use crate::member::disk::staging::{COMMITTED_DIR, is_installing, is_staging_dir};
-use crate::runtime::AUDITED_FILE;
+use crate::threads::AUDITED_FILE;
 
 /// Expected names in a data directory.
 const KNOWN_NAMES: [&str; 14] = [

@@ -14,6 +14,7 @@ use super::support::{
     alerts_of, cluster, cluster_of, config, end, free_space, issued, join, make_leader, new_client,
     raised, shut_down, tuning, until, wait_for_leader, wait_for_voters,
 };
+use crate::alerts::monitor::AlertMonitor;
 use crate::auth::AuthChange;
 use crate::backups::BackupKey;
 use crate::certificates::{IssuedFor, NewRotation};
@@ -21,7 +22,6 @@ use crate::limits::{APPLY_STEP_KEYS, MAX_KEY_BYTES};
 use crate::monitoring::{AlertKind, JobKind};
 use crate::orchestration::{Kind, Next};
 use crate::quota::{AlarmKind, AlarmRequest};
-use crate::service::alerts::monitor::AlertMonitor;
 use crate::{DeleteRequest, Error, Node, Rejection, Txn, TxnOp};
 
 /// Runs the quick checks of `node` now, and again as if the waiting time of `kind` had passed.

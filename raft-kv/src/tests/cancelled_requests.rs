@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::support::{cluster, end, until};
 use crate::client::Election;
-use crate::runtime::request_permit::RequestPermit;
+use crate::threads::request_permit::RequestPermit;
 
 /// Starts a request that cannot complete, and cancels it. Returns a reference to its share.
 async fn cancel(request: impl Future) -> Weak<()> {

@@ -26,8 +26,8 @@ use crate::member::config::{Overrides, Readmission};
 use crate::member::disk::data_dir::DataDir;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::metadata_copies::COPIES_FILE;
-use crate::service::node::Node;
-use crate::service::start::create_member::{NewMember, store_joined_member};
+use crate::node::Node;
+use crate::start::create_member::{NewMember, store_joined_member};
 use crate::tests::support;
 use crate::tests::support::{
     block_on, config, connect, end, eventually, join, open, put, retried, tuning, until, voters,

@@ -15,8 +15,8 @@ use raft_kv_types::{
 
 use crate::client::{Client, NewPoint};
 use crate::limits::ORCHESTRATION_PREFIX;
+use crate::node::Node;
 use crate::orchestration::SystemClock;
-use crate::service::node::Node;
 use crate::tests::support::config;
 
 fn service(spec: &'static str) -> Object {

@@ -11,7 +11,7 @@ use super::support::{
     block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters,
 };
 use crate::config::Peers;
-use crate::service::start::create_member::NewMember;
+use crate::start::create_member::NewMember;
 use crate::{Config, Node, StartError};
 
 fn with_peers(config: Config, members: &[String]) -> Config {

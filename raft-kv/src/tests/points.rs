@@ -13,7 +13,7 @@ use raft_kv_types::*;
 
 use crate::client::{Client, NewPoint, Watch};
 use crate::enroll;
-use crate::service::node::Node;
+use crate::node::Node;
 use crate::tests::support::{cluster, connect, end};
 
 /// Number of keys; more than a single step of a rollback processes.

@@ -12,14 +12,19 @@ use super::source::{Token, is_test_file, production, strip};
 /// The top-level modules of `raft-kv`, from lowest to highest. Modules that are not listed are
 /// below all of these.
 const LAYERS: &[&str] = &[
-    "runtime",
+    "threads",
     "member",
     "ca",
     "backup",
     "recovery",
-    "service",
+    "requests",
+    "alerts",
     "client",
+    "archiver",
+    "node",
     "orchestration",
+    "listener",
+    "start",
     "testing",
 ];
 

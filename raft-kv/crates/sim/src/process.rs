@@ -1,6 +1,6 @@
 //! Processes the events of a member's process: calls to the engine, frames and log writes.
 //!
-//! This module takes the place of `raft-kv/src/runtime`, and makes no decisions of its own.
+//! This module takes the place of `raft-kv/src/threads`, and makes no decisions of its own.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ use super::staging::{
 };
 use crate::error::DataDirError;
 use crate::member::config::{Tuning, log_options};
-use crate::runtime::AUDITED_FILE;
+use crate::threads::AUDITED_FILE;
 
 /// The socket on which a locked member waits for its key.
 pub(crate) const UNLOCK_SOCKET: &str = "unlock";

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::task_health::{TaskError, TaskHealth};
 use crate::limits::{TASK_FAILURE_TIMEOUT, TASK_ROUND_TIMEOUT};
-use crate::runtime::NodeRuntime;
+use crate::threads::NodeRuntime;
 
 /// The pause after an error. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

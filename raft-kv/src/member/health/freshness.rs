@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::background_tasks::{NextRound, RoundResult};
 use crate::limits::{MAX_STREAM_LAG, MIN_STREAM_DURATION};
-use crate::runtime::NodeRuntime;
+use crate::threads::NodeRuntime;
 
 /// The number of checks within the allowed lag. A check can take most of that time before a read is
 /// rejected.

@@ -11,7 +11,7 @@ use raft_kv_store::read;
 use raft_kv_types::error::Error;
 
 use crate::member::context::MemberContext;
-use crate::runtime::{EventCounts, StageDurations};
+use crate::threads::{EventCounts, StageDurations};
 
 /// A member's measurements since it started. The histograms are shared with the member, so they
 /// keep counting.
@@ -37,10 +37,6 @@ pub struct MemberMetrics {
 }
 
 impl MemberContext {
-    pub(crate) fn controller_statuses(&self) -> Vec<ControllerStatus> {
-        self.controllers.lock().iter().filter_map(|observe| observe()).collect()
-    }
-
     /// Returns this member's measurements.
     pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
         let (_, proposals) = self.runtime.status().await?;
@@ -61,7 +57,7 @@ impl MemberContext {
             peers: self.others.upgrade().map(|others| others.peers.traffic()).unwrap_or_default(),
             ca_expires,
             points: points.into_iter().map(|point| point.created).collect(),
-            controllers: self.controller_statuses(),
+            controllers: self.orchestration.controllers(),
         })
     }
 }

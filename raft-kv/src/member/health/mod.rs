@@ -6,4 +6,5 @@ pub(crate) mod freshness;
 pub(crate) mod job_log;
 pub(crate) mod leader_log;
 pub(crate) mod metrics;
+pub(crate) mod orchestration_status;
 pub(crate) mod task_health;

@@ -21,11 +21,12 @@ impl MemberContext {
             Some(leader) if leader == self.me => Ok(LeaderReport {
                 name: self.name.clone(),
                 controllers: self
-                    .controller_statuses()
+                    .orchestration
+                    .controllers()
                     .into_iter()
                     .map(|status| status.name)
                     .collect(),
-                counts: self.fleet_counts.lock().clone(),
+                counts: self.orchestration.leader_counts.lock().clone(),
             }),
             Some(leader) => self.ask_member(leader, call::AskLeader, QUICK_REQUEST_TIMEOUT).await,
         }

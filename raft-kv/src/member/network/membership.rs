@@ -153,9 +153,13 @@ impl MemberContext {
     async fn announce_addresses(&self) -> Result<(), Error> {
         let recorded = self.recorded(self.me)?.ok_or(Error::NotDone(NotDone::NoState))?;
         // Without a new address, the member keeps the one that `member update` has set.
-        let announced = self.announced.load(Ordering::Acquire);
-        let addr = if announced { recorded.addr.clone() } else { self.addr.clone() };
-        let record = MemberRecord { addr, client_url: self.client_url.clone(), ..recorded.clone() };
+        let announced = self.started_with.is_announced.load(Ordering::Acquire);
+        let addr = if announced { recorded.addr.clone() } else { self.started_with.addr.clone() };
+        let record = MemberRecord {
+            addr,
+            client_url: self.started_with.client_url.clone(),
+            ..recorded.clone()
+        };
 
         if record != recorded {
             // The address may still be recorded for another member. That is no conflict, because
@@ -168,7 +172,7 @@ impl MemberContext {
             self.propose(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
         }
 
-        self.announced.store(true, Ordering::Release);
+        self.started_with.is_announced.store(true, Ordering::Release);
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::limits;
 use crate::member::context::MemberContext;
-use crate::runtime::{IncomingSnapshot, PartialFiles};
+use crate::threads::{IncomingSnapshot, PartialFiles};
 
 /// Maximum size of a snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::other_members::OtherMembers;
 use crate::limits::DISTRUST_GRACE_PERIOD;
 use crate::member::context::MemberContext;
-use crate::runtime::{NodeRuntime, PeerTransport};
+use crate::threads::{NodeRuntime, PeerTransport};
 
 /// The network side of one member.
 pub(crate) struct MemberTransport {

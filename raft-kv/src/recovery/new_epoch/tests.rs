@@ -7,7 +7,7 @@ use raft_kv_types::{Purge, RangeRequest};
 use test_kit::copy;
 
 use super::*;
-use crate::service::node::Node;
+use crate::node::Node;
 use crate::tests::support::{cluster, config, end, eventually, open, put, tuning, value};
 
 fn options() -> RecoverOptions {

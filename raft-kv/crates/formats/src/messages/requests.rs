@@ -1,6 +1,6 @@
 //! The table of all requests to a member, with the tag, fields, response and policy of each.
 //!
-//! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a
+//! A new request needs a row here, a handler in `requests/dispatch.rs` of the crate `raft-kv`, and a
 //! method of the client. A new type of response goes into `responses.rs`. Tests fail until the
 //! request is also in `sample_requests.rs`, in the tests of `policy.rs` and `messages.rs`, and, if
 //! it is audited, in the audit log.

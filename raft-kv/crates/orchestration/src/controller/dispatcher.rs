@@ -17,8 +17,9 @@ use super::leader::Placements;
 use super::retry_queue::{Priority, RetryQueue};
 use super::status::Reporter;
 use super::{Controller, Leader, Next};
+use crate::records::layout;
 use crate::store::{Clock, KeyValueStore};
-use crate::{Cache, ChangedItem, Fence, Object, ObjectKey, Orchestrator, layout};
+use crate::{Cache, ChangedItem, Fence, Object, ObjectKey, Orchestrator};
 
 /// The key and the result of a call.
 pub(super) type EndedCall = (String, Result<Next, Failure>);

@@ -2,6 +2,7 @@
 //! one key.
 
 mod calls;
+pub(crate) mod controller_writes;
 mod dispatcher;
 mod leader;
 mod retry_queue;
@@ -23,7 +24,7 @@ pub use retry_queue::Next;
 pub use status::ControllerStatus;
 use tokio::sync::watch;
 
-use crate::controller_writes::ControllerWrites;
+use self::controller_writes::ControllerWrites;
 use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
 use crate::{Index, Kind, Orchestrator};

@@ -24,8 +24,9 @@ use super::types::{SessionOpening, SessionSettings};
 use super::worker_session::WorkerSession;
 use super::worker_state::WorkerView;
 use super::write_limiter::WriteLimiter;
+use crate::records::layout;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::{Claim, Orchestrator, WorkerState, layout};
+use crate::{Claim, Orchestrator, WorkerState};
 
 /// Maximum number of sessions that collect and read their changes at once.
 const MAX_UPDATES: usize = 16;

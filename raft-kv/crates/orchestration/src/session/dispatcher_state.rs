@@ -15,9 +15,11 @@ use super::report_queue::ReportQueue;
 use super::token::{SyncPosition, TokenSealer};
 use super::types::{SessionOpening, SessionSettings};
 use super::write_limiter::WriteLimiter;
+use crate::leadership::fence;
 use crate::limits::{MEMBER_LEASE_HEARTBEATS, MISSED_HEARTBEATS};
+use crate::records::layout;
 use crate::store::{Clock, KeyValueStore};
-use crate::{AlertKind, Alerts, Orchestrator, fence, layout};
+use crate::{AlertKind, Alerts, Orchestrator};
 
 /// The cost that the [`WriteLimiter`] charges for the record of a new session. This is much more
 /// than its size, because each record creates a revision that all members receive.

@@ -46,4 +46,4 @@ pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionOpening, SessionSettings, SessionUpdate};
 pub use worker_session::{SessionHandle, WorkerSession};
 
-pub use crate::layout::node_with_session;
+pub use crate::records::layout::node_with_session;

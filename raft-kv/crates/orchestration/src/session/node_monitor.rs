@@ -21,11 +21,12 @@ use raft_kv_types::{Event, EventKind, NodeId, RangeRequest, WatchBatch, WatchReq
 
 use super::types::SessionSettings;
 use crate::limits::MIN_OUTAGE_WORKERS;
+use crate::orchestrator::workers::MAX_STATE_CHANGES;
+use crate::records::layout;
+use crate::records::stored::node_of;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::stored::node_of;
 use crate::types::{Departure, Task, TaskState, TaskStatus, Worker, WorkerState};
-use crate::workers::MAX_STATE_CHANGES;
-use crate::{Orchestrator, Page, TaskBy, layout};
+use crate::{Orchestrator, Page, TaskBy};
 
 /// Maximum number of tasks in one read.
 const TASKS_PER_PAGE: usize = 500;

@@ -22,8 +22,8 @@ use raft_kv_types::{
 };
 
 use super::types::SessionSettings;
-use crate::layout;
 use crate::limits::{MAX_ORCHESTRATION_READ_KEYS, MEMBER_LEASE_HEARTBEATS};
+use crate::records::layout;
 use crate::store::{Clock, KeyValueStore};
 
 /// How often in a heartbeat interval the member looks for silent workers.

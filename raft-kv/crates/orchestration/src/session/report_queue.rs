@@ -17,8 +17,8 @@ use raft_kv_types::error::Error;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL};
+use crate::orchestrator::tasks::NodeReport;
 use crate::store::{Clock, KeyValueStore};
-use crate::tasks::NodeReport;
 use crate::{Orchestrator, Reported, TaskReport, rules};
 
 type ReportResults = Result<Vec<Reported>, Error>;

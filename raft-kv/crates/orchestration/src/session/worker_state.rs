@@ -15,12 +15,15 @@ use super::registry::TaskChange;
 use super::token::SyncPosition;
 use super::types::{AssignedTask, RequiredObject, SessionSettings};
 use crate::limits::MAX_PAGE_BYTES;
-use crate::object_records::plain_spec;
+use crate::listing::page;
+use crate::mutation;
+use crate::records::layout;
+use crate::records::object_records::plain_spec;
+use crate::records::stored;
+use crate::records::stored::{object_of, task_of};
+use crate::records::task_records::IndexedRefs;
 use crate::store::KeyValueStore;
-use crate::stored::{object_of, task_of};
-use crate::task_records::IndexedRefs;
 use crate::types::{Object, ObjectKey, Task};
-use crate::{layout, mutation, page, stored};
 
 /// Maximum number of tasks or objects that one transaction reads with their values.
 const READ_AT_ONCE: usize = 16;

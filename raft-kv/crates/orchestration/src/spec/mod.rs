@@ -10,10 +10,12 @@
 //! Wherever `new` equals `known`, the caller has changed nothing, so the stored data is kept. The Go
 //! module follows the same rules, and `testdata/unknown_fields.json` tests both.
 
+pub(crate) mod json;
 mod pairs;
 mod sets;
 #[cfg(test)]
 mod tests;
+pub(crate) mod typed;
 mod unchanged_values;
 mod unknown_fields;
 mod unwritten_fields;
@@ -22,7 +24,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::json::{Json, round_trip};
+use self::json::{Json, round_trip};
 use unchanged_values::with_stored_values;
 use unknown_fields::add_unknown_fields;
 use unwritten_fields::remove_read_fields;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::json::Json;
+use crate::spec::json::Json;
 
 /// The positions of corresponding items in two arrays, and of the items that have no partner.
 pub(super) struct Pairs {

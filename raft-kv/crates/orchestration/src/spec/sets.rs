@@ -6,8 +6,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::json::{Json, round_trip};
 use super::pairs::Pairs;
-use crate::json::{Json, round_trip};
 
 /// A set of two items keeps its order in about half of all round trips. If it does so in all of
 /// them, it is taken for a list, which costs only an unnecessary write.

@@ -2,8 +2,8 @@
 //! does not change them. For example, `#[serde(other)]` reads each newer variant of an enum as the
 //! same value.
 
+use super::json::Json;
 use super::pairs::{Pairs, agree};
-use crate::json::Json;
 
 /// Returns `new` with the `stored` value in each place where `new` equals `known`. Returns `None` if
 /// a list has changed so much that it is unclear which item a stored value belongs to.

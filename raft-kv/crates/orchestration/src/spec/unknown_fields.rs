@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 
+use super::json::Json;
 use super::pairs::Pairs;
-use crate::json::Json;
 
 /// Adds to `new` whatever `stored` has beyond its `known` part. Returns `false` if any of that has
 /// no place in `new`.

@@ -7,8 +7,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::json::{Json, round_trip};
 use super::pairs::Pairs;
-use crate::json::{Json, round_trip};
 
 /// The names and positions that lead from the top of a spec to one of its fields.
 type Path = Vec<String>;

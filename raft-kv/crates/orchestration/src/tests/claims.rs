@@ -8,11 +8,12 @@ use raft_kv_types::{NodeId, Revision, Txn, TxnOp};
 
 use super::{Orch, key, orchestrator, status, task};
 use crate::TaskState::{Complete, Running};
-use crate::fence::{Fence, RestoreRecord};
+use crate::leadership::fence::{Fence, RestoreRecord};
 use crate::limits::{CLAIM_PERIOD, MAX_CLAIMS};
+use crate::records::layout;
 use crate::store::KeyValueStore;
 use crate::test_support::run;
-use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, layout, spec_digest};
+use crate::{Change, Claim, Page, Task, TaskBy, TaskState, WorkerState, spec_digest};
 
 /// A cluster whose backup had the workers 1 to 3, and in slot `n` the task `old<n>` on worker 1.
 struct Restored {

@@ -10,10 +10,11 @@ use raft_kv_types::{AlarmKind, AlarmRequest, KeyValue, NodeId};
 use super::invariants::read_state;
 use super::{Orch, key, labels, object, orchestrator, status, task};
 use crate::limits::{MAX_LABELS, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES, TASK_ID_LEN};
-use crate::stored::{node_of, object_of, task_of};
+use crate::records::layout;
+use crate::records::stored::{node_of, object_of, task_of};
 use crate::test_support::{TestStore, run};
 use crate::types::{Availability, Object, Task, TaskState, WorkerState};
-use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
+use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy};
 
 fn calls<T>(world: &TestStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
     world.take_calls();

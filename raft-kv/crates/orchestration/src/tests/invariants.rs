@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, readable};
 
-use crate::stored::{object_of, task_of};
+use crate::records::stored::{object_of, task_of};
 use crate::test_support::TestStore;
 use crate::types::{Object, ObjectKey, Task, TaskState};
 

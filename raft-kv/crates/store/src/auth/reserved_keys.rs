@@ -2,7 +2,7 @@
 //! enabled, the ordinary permissions for these keys apply instead.
 //!
 //! The member that receives a request rejects all other writes to these keys, without looking at
-//! the state; see `service/access/reserved_keys`.
+//! the state; see `requests/access/reserved_keys`.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{DESIRED_PREFIX, KeyRange, LeaseId, PointChange, Txn, TxnOp, point_range};

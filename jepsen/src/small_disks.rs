@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::history::{HistoryBytes, NewPoint, Retention};
-use raft_kv::limits::{DISK_RESERVE_BYTES, MAX_PAUSE_FLOOR_BYTES};
+use raft_kv::serving::limits::{DISK_RESERVE_BYTES, MAX_PAUSE_FLOOR_BYTES};
 use raft_kv::{Client, DeleteRequest, Error, KeyRange, LeaseId, PutRequest, Rejection, Txn, TxnOp};
 use rand::SeedableRng;
 use rand::seq::{IndexedRandom, SliceRandom};

@@ -78,6 +78,7 @@ mod backup;
 mod ca;
 mod client;
 mod error;
+mod internal_limits;
 pub mod limits;
 mod listener;
 pub mod logging;
@@ -443,6 +444,11 @@ pub mod serving {
     pub use crate::requests::handlers::watch_set::{RevisionPart, WatchSet};
     pub use crate::threads::request_permit::RequestPermit;
     pub use crate::threads::stages::{Stage, StageRecorder};
+
+    /// All limits and timeouts that the server shares with the library.
+    pub mod limits {
+        pub use crate::internal_limits::*;
+    }
 
     /// The interface through which `raft-kv-migration` imports and exports the data of etcd.
     pub mod migration {

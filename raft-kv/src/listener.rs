@@ -16,7 +16,7 @@ use raft_kv_types::error::{AuthRejection, Error, Rejection};
 use raft_kv_types::{CaRequest, Caller, WatchBatch, WatchRequest};
 
 use crate::ca::enroll::Port;
-use crate::limits::{
+use crate::internal_limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, UNCOUNTED_RESPONSE_BYTES,
     WATCH_BATCH_BYTES,
 };

@@ -9,11 +9,11 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use plotters::prelude::*;
 use raft_kv::certificates::credentials_of;
-use raft_kv::limits::DEFAULT_HEARTBEAT;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState,
 };
+use raft_kv::serving::limits::DEFAULT_HEARTBEAT;
 use raft_kv::{Client, RangeRequest, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::CreateObjectRequest;

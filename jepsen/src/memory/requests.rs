@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use raft_kv::history::NewPoint;
-use raft_kv::limits::{
+use raft_kv::serving::limits::{
     Footprint, MAX_DELETE_BYTES, MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_TXN_OPS, MAX_WATCHERS,
     ROLLBACK_TIMEOUT, WATCHER_KEY_BYTES,
 };

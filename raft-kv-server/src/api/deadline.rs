@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use http::{HeaderMap, Request, Response};
-use raft_kv::limits::REQUEST_READ_TIMEOUT;
+use raft_kv::serving::limits::REQUEST_READ_TIMEOUT;
 use raft_kv_grpc::codec::{PREFIX_BYTES, message_len};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
@@ -287,7 +287,7 @@ mod tests {
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
     use raft_kv::certificates::Identity;
-    use raft_kv::limits::OPEN_REQUEST_BYTES;
+    use raft_kv::serving::limits::OPEN_REQUEST_BYTES;
     use raft_kv::{ClusterId, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::PutRequest;
     use raft_kv_grpc::etcdserverpb::kv_server::KvServer;

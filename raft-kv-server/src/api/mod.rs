@@ -18,7 +18,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use raft_kv::auth::Caller;
 use raft_kv::cluster::RaftRole;
-use raft_kv::limits::{MAX_CLIENT_STREAMS, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS};
+use raft_kv::serving::limits::{MAX_CLIENT_STREAMS, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS};
 use raft_kv::serving::{ClientCertificate, TokenInUse};
 use raft_kv::{ClusterId, Error, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;

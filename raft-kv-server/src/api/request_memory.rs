@@ -22,7 +22,7 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::{
+use raft_kv::serving::limits::{
     MAX_ITEM_PARTS, MAX_REQUEST_ITEMS, OPEN_REQUEST_BYTES, REQUEST_ITEM_BYTES,
     REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES,
 };
@@ -527,7 +527,7 @@ mod tests {
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, Full};
     use raft_kv::ClusterId;
-    use raft_kv::limits::MAX_JSON_REQUEST_BYTES;
+    use raft_kv::serving::limits::MAX_JSON_REQUEST_BYTES;
     use raft_kv_grpc::codec;
     use raft_kv_grpc::etcdserverpb::TxnRequest;
     use tokio::time::sleep;

@@ -24,7 +24,9 @@ use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::{Mutex, MutexGuard};
-use raft_kv::limits::{RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES};
+use raft_kv::serving::limits::{
+    RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES,
+};
 use raft_kv::serving::{FairBudget, FairQueue, ResponseQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;

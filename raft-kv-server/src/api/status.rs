@@ -9,8 +9,8 @@ use std::borrow::Cow;
 
 use raft_kv::auth::AuthRejection;
 use raft_kv::cluster::MemberField;
-use raft_kv::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::quota::AlarmKind;
+use raft_kv::serving::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::{Error, NotDone, Rejection, Unknown};
 use tonic::{Code, Status};
 

@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
-use raft_kv::limits::CLIENT_SILENCE_TIMEOUT;
+use raft_kv::serving::limits::CLIENT_SILENCE_TIMEOUT;
 use tokio::time::{Sleep, sleep};
 
 tokio::task_local! {

@@ -9,7 +9,7 @@ use raft_kv::auth::{
     AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, PasswordHash, Permission,
     PermissionKind as Kind, hash_password,
 };
-use raft_kv::limits::RESERVED_PAGE_BYTES;
+use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::serving::{AdminAction, RequestPermit};
 use raft_kv::{Error, Header, KeyRange, LocalMember, Rejection};
 use raft_kv_grpc::authpb;

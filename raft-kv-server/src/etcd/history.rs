@@ -6,7 +6,7 @@ use raft_kv::KeyRange;
 use raft_kv::history::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, Moment, UndoRequest,
 };
-use raft_kv::limits::RESERVED_PAGE_BYTES;
+use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_service_server::HistoryService;

@@ -1,11 +1,11 @@
 //! The KV service: keys, transactions and compaction.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, stream};
 use raft_kv::kv::{RangeChunk, SortOrder, SortTarget};
-use raft_kv::limits::{
-    RESERVED_RESPONSE_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, UNCOUNTED_RESPONSE_BYTES,
-};
 use raft_kv::serving::KeyCollector;
+use raft_kv::serving::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };
@@ -23,6 +23,12 @@ use crate::api::response_budget::BudgetPermit;
 use crate::api::response_stream::ResponseStream;
 use crate::api::status::status;
 use crate::api::{EtcdApi, RpcResult, Sender};
+
+/// How long a large response that cannot be requested again waits for capacity before it is
+/// dropped, if such responses already wait for a quarter of it.
+const RESPONSE_CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long such a response waits if its memory was reserved before the write.
+const RESERVED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member's KV service. Serve it through the [routes](crate::listener::routes), because its own
 /// response to a large range is empty: the routes replace it, and send the keys as they are read.

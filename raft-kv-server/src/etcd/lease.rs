@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
-use raft_kv::limits::{LOGIN_TIMEOUT, MAX_RESPONSE_BYTES};
 use raft_kv::serving::RequestPermit;
+use raft_kv::serving::limits::{LOGIN_TIMEOUT, MAX_RESPONSE_BYTES};
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{

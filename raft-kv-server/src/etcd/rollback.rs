@@ -9,7 +9,7 @@ use prost::Message;
 use raft_kv::history::{
     DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, SecretRollback,
 };
-use raft_kv::limits::RESERVED_PAGE_BYTES;
+use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember};
 use raft_kv_grpc::raftkv::rollback_service_server::RollbackService;

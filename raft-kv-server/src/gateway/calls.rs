@@ -15,7 +15,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http::StatusCode;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use raft_kv::limits::{MAX_JSON_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
+use raft_kv::serving::limits::{MAX_JSON_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
 use raft_kv_grpc::{codec, json};
 use serde::Serialize;
 use tokio::sync::oneshot;

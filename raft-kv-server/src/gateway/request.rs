@@ -10,7 +10,7 @@ use http::request::Parts;
 use http::{HeaderMap, header};
 use http_body_util::{BodyExt, Limited};
 use prost::Message;
-use raft_kv::limits::{MAX_JSON_REQUEST_BYTES, MAX_JSON_VALUES};
+use raft_kv::serving::limits::MAX_JSON_REQUEST_BYTES;
 use raft_kv_grpc::json::{self, Bounds, JsonError, Splitter};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
@@ -20,6 +20,8 @@ use tonic::{Extensions, Request, Status};
 use crate::api::deadline::{self, TimedBody};
 use crate::api::request_memory::RequestMemory;
 
+/// Maximum number of values in one JSON request. It limits how much memory a small request can use.
+const MAX_JSON_VALUES: usize = 64 * 1024;
 const REQUEST_BOUNDS: Bounds = Bounds { bytes: MAX_JSON_REQUEST_BYTES, values: MAX_JSON_VALUES };
 /// The prefix that grpc-gateway removes from the names of headers with metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";

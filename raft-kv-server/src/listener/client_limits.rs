@@ -5,14 +5,19 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv::Role;
+use raft_kv::serving::limits;
 use raft_kv::serving::{
     BudgetShare, FairBudget, FairQueue, HandshakeError, run_handshake, source_of,
 };
-use raft_kv::{Role, limits};
 use tokio::sync::Notify;
 
+/// A TLS handshake of the etcd API that takes longer than this can continue, but no longer counts
+/// as being served.
+const CLIENT_HANDSHAKE_TURN: Duration = Duration::from_millis(100);
 /// The value of [`HandshakeError::reason`] for clients that exceed a limit.
 pub const TOO_MANY: &str = "too_many_connections";
 
@@ -112,7 +117,7 @@ impl HandshakeQueue {
         let turns = if is_known { &self.known } else { &self.others };
         let turn = turns.turn(source_of(from), 1).await;
 
-        let turn_time = limits::CLIENT_HANDSHAKE_TURN;
+        let turn_time = CLIENT_HANDSHAKE_TURN;
         let timeout = limits::CLIENT_HANDSHAKE_TIMEOUT;
         let handshake = run_handshake(turn, turn_time, timeout, handshake);
         self.started.run(handshake).await?.ok_or_else(timed_out)
@@ -212,7 +217,7 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let begun = Instant::now();
         queue.run(address(0), true, async {}).await.unwrap();
-        assert!(begun.elapsed() < limits::CLIENT_HANDSHAKE_TURN, "a known address");
+        assert!(begun.elapsed() < CLIENT_HANDSHAKE_TURN, "a known address");
         queue.run([10, 0, 0, 1].into(), false, async {}).await.unwrap();
         assert!(begun.elapsed() < limits::HANDSHAKE_TIMEOUT / 2, "{:?}", begun.elapsed());
     }

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::Either;
 use hyper_util::rt::TokioIo;
 use raft_kv::certificates::Identity;
+use raft_kv::serving::limits;
 use raft_kv::serving::{
     BudgetShare, ClientCertificate, HttpsPeer, LogLimit, REPLACED, UNKNOWN_ROOT,
 };
-use raft_kv::{NodeId, Role, limits};
+use raft_kv::{NodeId, Role};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use tokio::sync::watch;
 use tokio_rustls::server::TlsStream;

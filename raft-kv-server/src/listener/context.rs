@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft_kv::certificates::Identity;
 use raft_kv::serving::LiveTrust;
+use raft_kv::serving::limits;
 use raft_kv::serving::{
     BudgetShare, ClientPolicy, ConnectionMemory, FairBudget, HandshakeError, KnownSources,
     MemoryPool,
 };
-use raft_kv::{NodeId, Role, limits};
+use raft_kv::{NodeId, Role};
 use tokio::sync::{Notify, watch};
 use tokio_rustls::rustls::ServerConfig;
 
@@ -26,6 +27,9 @@ use crate::telemetry::metrics::Metrics;
 #[cfg(feature = "otlp")]
 use crate::telemetry::traces::Tracer;
 
+/// If connections run out, clients that have sent no request for this long since they connected are
+/// disconnected.
+const UNUSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long responses in progress may take after the listener closes, or after the root of the
 /// client's certificate has been revoked.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -117,7 +121,7 @@ impl ListenerContext {
     pub(super) async fn slot_is_needed(&self, opened_at: Instant) {
         loop {
             self.exhausted.notified().await;
-            if opened_at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT {
+            if opened_at.elapsed() >= UNUSED_CLIENT_TIMEOUT {
                 return;
             }
         }
@@ -128,7 +132,7 @@ impl ListenerContext {
         let mut notified = self.notified.lock();
 
         // Rate-limit the notification, because it wakes the task of every connection.
-        if notified.is_none_or(|at| at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT) {
+        if notified.is_none_or(|at| at.elapsed() >= UNUSED_CLIENT_TIMEOUT) {
             *notified = Some(Instant::now());
             self.exhausted.notify_waiters();
         }

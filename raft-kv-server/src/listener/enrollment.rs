@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use raft_kv::limits;
 use raft_kv::serving::RequestPermit;
+use raft_kv::serving::limits;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
@@ -23,6 +23,8 @@ use super::socket::Stream;
 use crate::api::EtcdApi;
 use crate::orchestrator::certificates::EnrollmentApi;
 
+/// For how long a connection for enrollment on the client port can wait with its request.
+const ENROLLMENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last request can take. An external signer may need most of it.
 const RESPONSE_TIMEOUT: Duration = limits::SIGNER_TIMEOUT.saturating_add(Duration::from_secs(10));
 
@@ -49,7 +51,7 @@ pub(super) async fn serve(etcd: EtcdApi, stream: TlsStream<Stream>, from: Socket
 
     // Errors from an unauthenticated client are not worth logging.
     let mut connection = pin!(connection);
-    if timeout(limits::ENROLLMENT_REQUEST_TIMEOUT, connection.as_mut()).await.is_err() {
+    if timeout(ENROLLMENT_REQUEST_TIMEOUT, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
         let _ = timeout(RESPONSE_TIMEOUT, connection).await;
     }

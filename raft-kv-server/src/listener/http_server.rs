@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto;
-use raft_kv::limits;
+use raft_kv::serving::limits;
 
+/// Timeout for receiving the headers of an HTTP/1.1 request, from their first byte. Idle
+/// connections stay open.
+const CLIENT_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be idle before TCP and HTTP/2 check whether the client is still there.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// The maximum amount of unread data on one stream, in bytes.
@@ -23,7 +26,7 @@ pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
 
     http.http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits::CLIENT_HEADER_TIMEOUT)
+        .header_read_timeout(CLIENT_HEADER_TIMEOUT)
         .max_buf_size(limits::MAX_CLIENT_HEADER_BYTES as usize)
         // Otherwise each connection would copy its responses into a buffer that never shrinks.
         .writev(true)
@@ -137,11 +140,10 @@ mod tests {
         for _ in 0..3 {
             client.write_all(b"GET / HTTP/1.1\r\nhost: h\r\n\r\n").await.unwrap();
             assert!(client.read(&mut response).await.unwrap() > 0, "the connection is open");
-            tokio::time::sleep(100 * limits::CLIENT_HEADER_TIMEOUT).await;
+            tokio::time::sleep(100 * CLIENT_HEADER_TIMEOUT).await;
         }
         client.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-        let closed =
-            tokio::time::timeout(2 * limits::CLIENT_HEADER_TIMEOUT, client.read(&mut response));
+        let closed = tokio::time::timeout(2 * CLIENT_HEADER_TIMEOUT, client.read(&mut response));
         assert_eq!(closed.await.unwrap().unwrap(), 0);
     }
 

@@ -9,6 +9,7 @@
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::Router;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -16,8 +17,8 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use raft_kv::Node;
-use raft_kv::limits::{MAX_PROBE_CONNECTIONS, PROBE_CONNECTION_TIMEOUT};
 use raft_kv::serving::LiveTrust;
+use raft_kv::serving::limits::MAX_PROBE_CONNECTIONS;
 use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
 use raft_kv::serving::{BackgroundTasks, ClientPolicy};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -30,6 +31,9 @@ use crate::listener::client_limits::ConnectionStage;
 use crate::listener::http_server::http_builder;
 use crate::listener::socket::Socket;
 use crate::monitoring::{public_router, starting_router};
+
+/// Timeout of a connection for probes and metrics, which serves a single request.
+const PROBE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The open listeners. Dropping this value closes them.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! This process's limit on open files. Each client connection needs a file descriptor, and some
 //! must always remain for the store. Otherwise, the next flush would fail and stop the member.
 
-use raft_kv::limits::{MAX_CLIENT_CONNECTIONS, RESERVED_FILES};
+use raft_kv::serving::limits::{MAX_CLIENT_CONNECTIONS, RESERVED_FILES};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the limit to the maximum that the system allows this process, and returns it. The usual

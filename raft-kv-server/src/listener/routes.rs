@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_kv::limits::MAX_CLIENT_MESSAGE_BYTES;
+use raft_kv::serving::limits::MAX_CLIENT_MESSAGE_BYTES;
 use raft_kv_grpc::etcdserverpb::auth_server::AuthServer;
 use raft_kv_grpc::etcdserverpb::cluster_server::ClusterServer;
 use raft_kv_grpc::etcdserverpb::kv_server::KvServer;

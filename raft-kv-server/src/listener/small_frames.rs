@@ -378,8 +378,8 @@ mod tests {
     use hyper::service::service_fn;
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use raft_kv::certificates::Identity;
-    use raft_kv::limits::UNVERIFIED_WINDOW_BYTES;
     use raft_kv::serving::FairBudget;
+    use raft_kv::serving::limits::UNVERIFIED_WINDOW_BYTES;
     use raft_kv::{ClusterId, Role};
     use tokio::io::AsyncWriteExt;
     use tokio::sync::mpsc;

@@ -8,12 +8,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use raft_kv::limits::MAX_UNACCEPTED_CLIENTS;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
 use crate::invalid_url::InvalidUrl;
 
+/// Maximum number of client connections that wait to be accepted. The system may have a lower limit
+/// (`net.core.somaxconn`).
+const MAX_UNACCEPTED_CLIENTS: i32 = 4096;
 /// The address that represents both ends of a Unix socket in limits and in the log.
 const THIS_MACHINE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 

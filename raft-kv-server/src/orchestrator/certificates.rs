@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
-use raft_kv::limits::MAX_CERTIFICATE_REQUEST_BYTES;
+use raft_kv::serving::limits::MAX_CERTIFICATE_REQUEST_BYTES;
 use raft_kv::serving::{CaResponse, ClientCertificate, EnrollRequest, ReadmitRequest, TrustWatch};
 use raft_kv::{Error, Unknown};
 use raft_kv_grpc::raftkv::certificate_service_server::{

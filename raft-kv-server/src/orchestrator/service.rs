@@ -5,12 +5,11 @@ use bytes::Bytes;
 use futures_util::stream;
 use prost::Message;
 use raft_kv::auth::AuthRejection;
-use raft_kv::limits::{
-    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_CHANGE_BYTES,
-    RESERVED_PAGE_BYTES,
-};
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
+};
+use raft_kv::serving::limits::{
+    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_PAGE_BYTES,
 };
 use raft_kv::{Client, Error, LocalMember, Rejection, Unknown};
 use raft_kv_grpc::orchestration_messages::with_error;
@@ -20,6 +19,9 @@ use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, Reservation, ResponseBudget};
 use crate::api::response_stream::ResponseStream;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult};
+
+/// Memory that is reserved for the response to a change of tasks or objects, in bytes.
+const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;

@@ -2,8 +2,8 @@
 //! crate enforces the rules.
 
 use raft_kv::Rejection;
-use raft_kv::limits::RESERVED_PAGE_BYTES;
 use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey};
+use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_service_server::StateService;
 use raft_kv_grpc::raftkv::{

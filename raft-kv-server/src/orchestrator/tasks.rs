@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raft_kv::certificates::IssuedFor;
-use raft_kv::limits::{JOIN_TOKEN_VALIDITY, RESERVED_PAGE_BYTES};
 use raft_kv::orchestration::{Change, Changed, FollowTarget, TaskBy};
+use raft_kv::serving::limits::{JOIN_TOKEN_VALIDITY, RESERVED_PAGE_BYTES};
 use raft_kv::{Rejection, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;

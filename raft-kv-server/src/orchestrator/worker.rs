@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use futures_util::future::try_join;
 use prost::Message;
-use raft_kv::limits::{MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES, WORKER_UPDATE_BYTES};
 use raft_kv::orchestration::session::{
     self, Dispatcher, SessionHandle, SessionOpening, SessionSettings, TOKEN_BYTES,
 };
 use raft_kv::orchestration::{self, Orchestrator, SystemClock};
+use raft_kv::serving::limits::{
+    MAX_STATUSES_PER_REPORT, MAX_WORKER_MESSAGE_BYTES, WORKER_UPDATE_BYTES,
+};
 use raft_kv::serving::{ClientCertificate, LogLimit, NextRound, RequestPermit, RoundResult};
 use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::session_request::Payload as WorkerMessage;

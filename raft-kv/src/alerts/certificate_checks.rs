@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use raft_kv_store::read;
 use raft_kv_types::{AlertKind, CaStatus, CertifiedNode, KeyDigest};
 
-use crate::limits::{ALERT_CHECK_INTERVAL, MAX_EARLIER_CERTIFICATES, MAX_SEPARATE_NODE_ALERTS};
+use crate::internal_limits::{
+    ALERT_CHECK_INTERVAL, MAX_EARLIER_CERTIFICATES, MAX_SEPARATE_NODE_ALERTS,
+};
 use crate::member::health::alert_list::Finding;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::requests::context::Service;

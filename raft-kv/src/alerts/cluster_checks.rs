@@ -6,8 +6,10 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::info::{Follower, Info};
 use raft_kv_types::{AlertKind, BackupStatus, Member, NodeId, Usage};
 
-use crate::limits::MEMBER_LAG_ENTRIES;
 use crate::member::health::alert_list::Finding;
+
+/// A member that is this many entries behind is reported as lagging.
+const MEMBER_LAG_ENTRIES: u64 = 10_000;
 
 /// Checks the leader's own report.
 pub(super) fn all(

@@ -13,12 +13,15 @@ use raft_kv_formats::messages::call;
 use raft_kv_store::read;
 use raft_kv_types::{Alert, AlertKind, MemberRecord, NodeId};
 
-use crate::limits::{ALERT_EXCHANGE_INTERVAL, TASK_ROUND_TIMEOUT};
+use crate::internal_limits::TASK_ROUND_TIMEOUT;
 use crate::member::context::MemberContext;
 use crate::member::health::alert_list::AlertSource;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::health::task_health::TaskError;
 use crate::member::network::ask_member::QUICK_REQUEST_TIMEOUT;
+
+/// How often the leader exchanges alerts with the other members, even if none has changed.
+const ALERT_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The leader's side of the exchange.
 pub(super) struct AlertExchange {

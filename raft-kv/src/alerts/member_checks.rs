@@ -8,7 +8,7 @@ use raft_kv_formats::info::{BackgroundFailure, Info};
 use raft_kv_types::{AlertKind, Index, Leadership, MemberKind};
 use tokio::task::spawn_blocking;
 
-use crate::limits::ALERT_CHECK_INTERVAL;
+use crate::internal_limits::ALERT_CHECK_INTERVAL;
 use crate::member::context::MemberContext;
 use crate::member::health::alert_list::Finding;
 use crate::member::health::background_tasks::{NextRound, RoundResult};

@@ -12,13 +12,15 @@ use tokio::time::timeout;
 
 use super::cluster_checks;
 use super::member_checks::{self, WriteProgress};
-use crate::limits::RECEIVED_ALERT_LIFETIME;
 use crate::member::health::alert_list::{AlertSource, Finding};
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::requests::context::Service;
 use crate::requests::handlers::alerts::copy_stored_alerts;
 use crate::requests::handlers::info::info;
 
+/// A member forgets the alerts that it has received from a leader if no leader has confirmed them
+/// for this long.
+const RECEIVED_ALERT_LIFETIME: Duration = Duration::from_secs(20);
 /// The pause between two checks. Raft forgets every second which members have responded, so with a
 /// pause of a whole second, each check could fall on the moment after that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);

@@ -14,10 +14,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::client::Client;
-use crate::limits::{ARCHIVER_REPORTS_UNTIL_OVERDUE, MIN_ARCHIVER_OVERDUE_TIME};
+use crate::internal_limits::MIN_ARCHIVER_OVERDUE_TIME;
 use crate::member::clock::now_millis;
 use crate::text::shortened;
 
+/// The cluster raises the alert `backup-overdue` if an archiver has made no progress for this
+/// multiple of its interval (`--every`).
+const ARCHIVER_REPORTS_UNTIL_OVERDUE: u32 = 12;
 /// How long an archiver that is about to exit waits for its last report.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 

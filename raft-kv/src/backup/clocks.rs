@@ -2,14 +2,17 @@
 //! each of them: the client's and a member's. All times are in milliseconds since 1970.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use raft_kv_types::Revision;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
 
 use super::incremental::time_text;
-use crate::limits::MAX_BACKUP_CLOCK_SKEW;
 
+/// An archive or an incremental backup is written only while the clocks of its client and of a
+/// member differ by at most this much. A restore rejects backups that are further in the future.
+const MAX_BACKUP_CLOCK_SKEW: Duration = Duration::from_secs(10);
 const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
 
 /// Returns the time of a state that a member sent when its clock showed `member`, while this

@@ -26,12 +26,14 @@ use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
 use super::secrets::keyed_content;
-use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
 use crate::member::disk::disk_monitor::{DiskMonitor, DiskStatus};
 use crate::member::disk::files::{failed, make_dir, unless_missing};
 
+/// Maximum number of copies of the whole state, for backups and snapshots, that one node sends to
+/// clients at the same time. One caller can have half of them.
+const MAX_STATE_COPIES: usize = 4;
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
 const TAR_UNIT: u64 = 512;
 /// Size of the end marker of a tar archive.

@@ -10,7 +10,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, TrustChange};
 
 use super::issue::{Ca, CertificateSpec, IssuedCertificate};
-use crate::limits::MAX_NODE_ERROR_BYTES;
+use crate::internal_limits::MAX_NODE_ERROR_BYTES;
 use crate::member::clock::now_seconds;
 
 fn reject_certificate<T>(why: &str) -> Result<T, Error> {

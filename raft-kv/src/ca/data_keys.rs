@@ -20,12 +20,14 @@ use raft_kv_types::{
 use zeroize::Zeroizing;
 
 use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
-use crate::limits::{MAX_RESEALED_SECRETS_PER_CHANGE, NEXT_ENDPOINT_DELAY, TOKEN_KEY_BYTES};
+use crate::internal_limits::{MAX_RESEALED_SECRETS_PER_CHANGE, NEXT_ENDPOINT_DELAY};
 use crate::member::clock::now_seconds;
 use crate::member::disk::keystore::Keystore;
 use crate::member::disk::unlock::serve_key;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 
+/// Length of the key that signs tokens, in bytes.
+const TOKEN_KEY_BYTES: usize = 32;
 /// The name of a data key in errors.
 const DATA_KEY: &str = "data key";
 /// The encryption context of the unlock key.

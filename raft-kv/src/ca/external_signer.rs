@@ -24,9 +24,14 @@ use raft_kv_types::{CertificateAuthority, NodeId, Role};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::sync::oneshot;
 
-use crate::limits::{MAX_CONCURRENT_SIGNERS, MAX_SIGNER_OUTPUT_BYTES, SIGNER_TIMEOUT};
+use crate::internal_limits::SIGNER_TIMEOUT;
 use crate::member::config::ExternalSigner;
 
+/// Maximum size of an external signer's output, in bytes.
+const MAX_SIGNER_OUTPUT_BYTES: usize = 64 * 1024;
+/// Maximum number of external signers that a member runs at the same time, half of them for one
+/// node. Further requests wait.
+const MAX_CONCURRENT_SIGNERS: usize = 4;
 /// The maximum number of bytes that are logged from the command's standard error.
 const MAX_LOGGED_BYTES: usize = 8 * 1024;
 /// How often to check whether the command has exited.

@@ -3,15 +3,21 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raft_kv_net::{FailureLimit, FailureLimiter, source_of};
 use raft_kv_types::error::{Error, NotDone};
 
-use crate::limits::{
-    JOIN_FAILURE_DECAY, JOIN_FAILURE_DECAY_PER_SOURCE, MAX_JOIN_FAILURES,
-    MAX_JOIN_FAILURES_PER_SOURCE,
-};
+/// Maximum number of recent failed joins from one address (for IPv6, from one /64 network); further
+/// attempts must wait.
+const MAX_JOIN_FAILURES_PER_SOURCE: u32 = 10;
+/// After each such interval, one failed join of an address is forgotten.
+const JOIN_FAILURE_DECAY_PER_SOURCE: Duration = Duration::from_secs(3);
+/// Maximum number of recent failed joins from all addresses. Beyond it, addresses with recent
+/// failures must wait.
+const MAX_JOIN_FAILURES: u32 = 200;
+/// After each such interval, one of the failed joins from all addresses is forgotten.
+const JOIN_FAILURE_DECAY: Duration = Duration::from_millis(100);
 
 /// Why a request with a token was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

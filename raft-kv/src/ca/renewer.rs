@@ -27,7 +27,7 @@ use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner, roots_of};
 use crate::error::StartError;
-use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
+use crate::internal_limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
 use crate::member::context::CATCH_UP_PAUSE;

@@ -18,7 +18,7 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
-use crate::limits::JOIN_TOKEN_VALIDITY;
+use crate::internal_limits::JOIN_TOKEN_VALIDITY;
 
 /// The options for [`Client::rotate_ca`].
 #[derive(Clone, Debug, Default)]
@@ -222,17 +222,16 @@ impl Client {
     /// Creates a join token for nodes of `role`, and returns the token's ID and its text.
     ///
     /// The token expires after `ttl`, or after `uses` nodes have used it. `None` or zero means no
-    /// limit. `label` is a description of at most
-    /// [`MAX_NAME_BYTES`](crate::limits::MAX_NAME_BYTES). Clients that enroll with the token
+    /// limit. `label` is a description of at most 128 bytes. Clients that enroll with the token
     /// receive the permissions of `issued_for`.
     ///
     /// A use is counted when a node gets its certificate, even if the node fails to join after
     /// that.
     ///
     /// # Errors
-    /// Returns [`Rejection::Invalid`] for a label or time out of bounds, and if there are
-    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already. The [common
-    /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
+    /// Returns [`Rejection::Invalid`] for a label or time out of bounds, and if there are already
+    /// 1,000 tokens. The [common errors](Self#errors) for writes also apply. If cancelled, it may
+    /// still take effect.
     pub async fn create_token(
         &self,
         role: Role,

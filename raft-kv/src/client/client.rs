@@ -27,7 +27,7 @@ use super::events::Events;
 use super::range_stream::RangeStream;
 use super::watch::Watch;
 use super::weak_service::WeakService;
-use crate::limits;
+use crate::internal_limits;
 use crate::member::requests_in_progress::InProgress;
 use crate::requests::access::origin::RequestOrigin;
 use crate::requests::opaque::Opaque;
@@ -116,7 +116,7 @@ impl Client {
     pub(crate) fn new(backend: ClientBackend) -> Self {
         let timeout = match &backend {
             ClientBackend::Local(here) => here.request_timeout,
-            ClientBackend::Remote(_) => limits::DEFAULT_REQUEST_TIMEOUT + RESPONSE_MARGIN,
+            ClientBackend::Remote(_) => internal_limits::DEFAULT_REQUEST_TIMEOUT + RESPONSE_MARGIN,
         };
         Self {
             backend: Opaque::new(backend),
@@ -196,16 +196,17 @@ impl Client {
         }
     }
 
-    /// Returns this client with a different request timeout, which is capped at
-    /// [`limits::MAX_TIMEOUT`]. A remote member also applies its own timeout. That is
-    /// [`limits::DEFAULT_REQUEST_TIMEOUT`], or longer if the member has a longer election timeout.
+    /// Returns this client with a different request timeout, which is capped at 1 day. A remote
+    /// member also applies its own timeout. That is
+    /// [`DEFAULT_REQUEST_TIMEOUT`](crate::limits::DEFAULT_REQUEST_TIMEOUT), or longer if the member
+    /// has a longer election timeout.
     ///
     /// By default, a request that starts a job, such as a large delete or the revocation of a large
     /// lease, waits for as long as the job runs. A timeout that you set here limits that wait too,
     /// but does not stop the job.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout.min(limits::MAX_TIMEOUT);
+        self.timeout = timeout.min(internal_limits::MAX_TIMEOUT);
         self.is_timeout_explicit = true;
         self
     }
@@ -384,8 +385,8 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Compacted`], [`Rejection::FutureRevision`],
     /// [`Rejection::ResponseTooLarge`] for a sorted or filtered range above
-    /// [`limits::MAX_RESPONSE_BYTES`]. The [common errors](Self#errors) for reads also apply.
-    /// Cancel safe.
+    /// [`MAX_RESPONSE_BYTES`](crate::limits::MAX_RESPONSE_BYTES). The [common errors](Self#errors)
+    /// for reads also apply. Cancel safe.
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
         match self.send(call::Range(request.clone())).await {
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
@@ -467,8 +468,7 @@ impl Client {
     ///
     /// # Errors
     /// The same as for [`txn`](Self::txn). In addition, it is rejected without any change if its
-    /// response exceeds [`MAX_RETRY_RESPONSE_BYTES`](crate::limits::MAX_RETRY_RESPONSE_BYTES). If
-    /// cancelled, it may still take effect.
+    /// response exceeds 8 KiB. If cancelled, it may still take effect.
     pub async fn txn_once(
         &self,
         id: IdempotencyKey,

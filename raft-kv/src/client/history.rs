@@ -17,8 +17,7 @@ impl Client {
     /// Returns this client with a reason, which is recorded together with the author of each change
     /// that it makes. Anyone who may read one of the changed keys can also read the reason.
     ///
-    /// Writes are rejected if the reason contains control characters, or is longer than
-    /// [`MAX_REASON_BYTES`](crate::limits::MAX_REASON_BYTES).
+    /// Writes are rejected if the reason contains control characters, or is longer than 256 bytes.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {

@@ -162,8 +162,7 @@ impl LocalMember {
     }
 
     /// Whether this member may be further behind the cluster than its
-    /// [`Tuning::max_lag`](crate::Tuning::max_lag) allows, or than
-    /// [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG) if that is not set.
+    /// [`Tuning::max_lag`](crate::Tuning::max_lag) allows, or more than 5 seconds if that is not set.
     pub fn is_lagging(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.freshness.is_lagging())
     }

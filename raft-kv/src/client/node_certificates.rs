@@ -17,7 +17,9 @@ use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, Readmi
 
 use super::local_member::LocalMember;
 use crate::ca::enroll::{AcceptedEnrollment, Port};
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CERTIFICATE_REQUEST_BYTES, OPEN_REQUEST_BYTES};
+use crate::internal_limits::{
+    DEFAULT_REQUEST_TIMEOUT, MAX_CERTIFICATE_REQUEST_BYTES, OPEN_REQUEST_BYTES,
+};
 use crate::requests::access::origin::RequestOrigin;
 use crate::requests::access::origin::stranger;
 use crate::requests::context::Service;

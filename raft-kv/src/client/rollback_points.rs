@@ -15,7 +15,7 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
-use crate::limits::ROLLBACK_TIMEOUT;
+use crate::internal_limits::ROLLBACK_TIMEOUT;
 
 /// The options for [`Client::create_point`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

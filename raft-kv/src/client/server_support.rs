@@ -207,10 +207,9 @@ impl LocalMember {
     }
 
     /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than
-    /// [`max_lag`](Self::max_lag) allows, or than [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG)
-    /// if that is not set. A server then closes its stream, so that the client fails over to
-    /// another member. The future takes at least
-    /// [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION) to complete.
+    /// [`max_lag`](Self::max_lag) allows, or more than 5 seconds if that is not set. A server then
+    /// closes its stream, so that the client fails over to another member. The future takes at
+    /// least 2 seconds to complete.
     pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
         let freshness = self.here.freshness.clone();
         async move { freshness.lagging().await }

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! Lines are then queued in memory, and written by a separate thread. A line is lost if it cannot
-//! be written, or if the queue exceeds [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES). The gap
-//! is marked in the log, and the member raises an alert. Audit lines for changes have a [separate
-//! limit](crate::limits::AUDIT_QUEUE_BYTES), and are kept until they can be written.
+//! be written, or if the queue exceeds 4 MiB. The gap is marked in the log, and the member raises
+//! an alert. Audit lines for changes have a separate limit of 16 MiB, and are kept until they can
+//! be written.
 
 mod format;
 mod queue;
@@ -96,8 +96,7 @@ pub fn eprint(text: impl Into<Vec<u8>>) {
     stderr().push(Class::Ordinary, text.into());
 }
 
-/// Waits until all earlier lines are written, for at most
-/// [`LOG_FLUSH_TIMEOUT`](crate::limits::LOG_FLUSH_TIMEOUT) for each of the two streams.
+/// Waits until all earlier lines are written, for at most 2 seconds for each of the two streams.
 pub fn flush() {
     for queue in [&STDERR, &STDOUT].into_iter().filter_map(OnceLock::get) {
         queue.flush();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::limits::{AUDIT_QUEUE_BYTES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES};
+use crate::internal_limits::{AUDIT_QUEUE_BYTES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES};
 
 /// The pause after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -19,7 +19,14 @@ use super::memory::Memory;
 use super::memory_shares::MemoryShare;
 use super::network::addresses::advertised;
 use crate::error::StartError;
-use crate::limits;
+use crate::internal_limits;
+
+/// The default for how long the token of a login stays valid without being used.
+const AUTH_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
+/// How often the leader compares the keys of all members.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often a member reads all of its data to detect corruption.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The configuration of a member.
 ///
@@ -42,8 +49,7 @@ use crate::limits;
 pub struct Config {
     /// The data directory. It is created if it does not exist, and no other process may use it.
     pub data_dir: PathBuf,
-    /// A human-readable name of at most [`limits::MAX_NAME_BYTES`], which must be unique in the
-    /// cluster.
+    /// A human-readable name of at most 128 bytes, which must be unique in the cluster.
     pub name: String,
     /// The UDP address to listen on, for members, joining nodes and clients. Port 0 is rejected,
     /// because the cluster records the address.
@@ -179,8 +185,7 @@ pub(crate) fn validate_config(config: &Config) -> Result<String, StartError> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// The size of a segment file of the Raft log, in bytes. The default is
-    /// [`limits::LOG_SEGMENT_BYTES`].
+    /// The size of a segment file of the Raft log, in bytes. The default is 4 MiB.
     pub log_segment_bytes: u64,
     /// The member's memory limit, which is divided among all of its caches and buffers.
     pub memory: Memory,
@@ -188,38 +193,37 @@ pub struct Tuning {
     /// minimum is one second.
     pub leaf_validity: Duration,
     /// The disk space that is reserved for deletes and essential writes, in bytes. The cluster
-    /// rejects new data unless a quorum of the voters has this much free. The default is
-    /// [`limits::DISK_RESERVE_BYTES`]. With a smaller reserve, the cluster's own data may fill the
-    /// disk. A larger reserve is limited to a quarter of the volume.
+    /// rejects new data unless a quorum of the voters has this much free. The default is 1 GiB.
+    /// With a smaller reserve, the cluster's own data may fill the disk. A larger reserve is
+    /// limited to a quarter of the volume.
     pub disk_reserve_bytes: u64,
     /// How the member finds out how much disk space is free.
     pub free_space: FreeSpace,
     /// How fast the scrub rereads the disk to detect corruption, in bytes per second. The rate is
     /// raised if a round would otherwise take longer than `scrub_every`. 0 disables the scrub. The
-    /// default is [`limits::SCRUB_BYTES_PER_SECOND`].
+    /// default is 2 MiB per second.
     pub scrub_bytes_per_second: u64,
     /// How often the scrub rereads all of the member's data. The default is once a day.
     pub scrub_every: Duration,
     /// How often the leader compares the keys of all members. The default is once an hour.
     pub compare_every: Duration,
     /// The limit on the total rate of outgoing snapshots, in bytes per second. It must be either 0,
-    /// which means no limit, or at least [`limits::MIN_SNAPSHOT_RATE`].
+    /// which means no limit, or at least 64 KiB per second.
     pub snapshot_rate: u64,
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
     /// The maximum replication lag. While the member may be further behind than this, it rejects
-    /// serializable reads. It must be at least [`limits::MIN_MAX_LAG`], and also replaces
-    /// [`limits::MAX_STREAM_LAG`].
+    /// serializable reads. It must be at least 100 ms, and also replaces the lag of 5 seconds
+    /// after which the member closes its watches.
     pub max_lag: Option<Duration>,
     /// How long the member waits to hear from its leader before it starts an election. It must be
-    /// between [`limits::ELECTION_TIMEOUT`] and [`limits::MAX_ELECTION_TIMEOUT`]. Use the same
-    /// value on all members, and choose more than twice the duration of a slow disk sync.
+    /// between 1 second and 1 minute. Use the same value on all members, and choose more than twice
+    /// the duration of a slow disk sync.
     pub election_timeout: Duration,
     /// How long a member with a cluster token or peers listens for members of an existing cluster
     /// before it starts to serve a new cluster.
     pub listen_before_create: Duration,
-    /// How long an unused login token remains valid at this member. It must be at least
-    /// [`limits::MIN_AUTH_TOKEN_TTL`].
+    /// How long an unused login token remains valid at this member. It must be at least 1 second.
     pub auth_token_ttl: Duration,
     /// Limits on the history, for a program that reads them from its options, as etcd does. They
     /// are applied to the cluster if no limits have been set yet, or if they have changed since
@@ -261,28 +265,28 @@ setters!(Tuning {
 impl Tuning {
     /// Rejects invalid settings.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
-        if self.memory.0 < limits::MIN_MEMORY_BYTES {
+        if self.memory.0 < internal_limits::MIN_MEMORY_BYTES {
             let why = format!(
                 "{} bytes is too little; use at least {}MiB",
                 self.memory.0,
-                limits::MIN_MEMORY_BYTES >> 20
+                internal_limits::MIN_MEMORY_BYTES >> 20
             );
             return Err(Rejection::invalid("memory", why));
         }
 
-        if (1..limits::MIN_SNAPSHOT_RATE).contains(&self.snapshot_rate) {
+        if (1..internal_limits::MIN_SNAPSHOT_RATE).contains(&self.snapshot_rate) {
             let why = format!(
                 "{} bytes per second is too low; use 0 for no limit, or at least {}",
                 self.snapshot_rate,
-                limits::MIN_SNAPSHOT_RATE
+                internal_limits::MIN_SNAPSHOT_RATE
             );
             return Err(Rejection::invalid("snapshot rate", why));
         }
 
         for (name, time, least) in [
-            ("maximum lag", self.max_lag.unwrap_or(Duration::MAX), limits::MIN_MAX_LAG),
-            ("election timeout", self.election_timeout, limits::ELECTION_TIMEOUT),
-            ("time to live of tokens", self.auth_token_ttl, limits::MIN_AUTH_TOKEN_TTL),
+            ("maximum lag", self.max_lag.unwrap_or(Duration::MAX), internal_limits::MIN_MAX_LAG),
+            ("election timeout", self.election_timeout, internal_limits::ELECTION_TIMEOUT),
+            ("time to live of tokens", self.auth_token_ttl, internal_limits::MIN_AUTH_TOKEN_TTL),
         ] {
             if time < least {
                 return Err(Rejection::invalid(
@@ -292,11 +296,11 @@ impl Tuning {
             }
         }
 
-        if self.election_timeout > limits::MAX_ELECTION_TIMEOUT {
+        if self.election_timeout > internal_limits::MAX_ELECTION_TIMEOUT {
             let why = format!(
                 "{:?} is too long; use at most {:?}",
                 self.election_timeout,
-                limits::MAX_ELECTION_TIMEOUT
+                internal_limits::MAX_ELECTION_TIMEOUT
             );
             return Err(Rejection::invalid("election timeout", why));
         }
@@ -308,20 +312,20 @@ impl Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            log_segment_bytes: limits::LOG_SEGMENT_BYTES,
+            log_segment_bytes: internal_limits::LOG_SEGMENT_BYTES,
             memory: Memory::default(),
             leaf_validity: raft_kv_pki::LEAF_VALIDITY,
-            disk_reserve_bytes: limits::DISK_RESERVE_BYTES,
+            disk_reserve_bytes: internal_limits::DISK_RESERVE_BYTES,
             free_space: FreeSpace::FileSystem,
-            scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND,
-            scrub_every: limits::SCRUB_INTERVAL,
-            compare_every: limits::COMPARE_INTERVAL,
+            scrub_bytes_per_second: internal_limits::SCRUB_BYTES_PER_SECOND,
+            scrub_every: SCRUB_INTERVAL,
+            compare_every: COMPARE_INTERVAL,
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
             max_lag: None,
-            election_timeout: limits::ELECTION_TIMEOUT,
-            listen_before_create: limits::LISTEN_BEFORE_CREATE,
-            auth_token_ttl: limits::AUTH_TOKEN_TTL,
+            election_timeout: internal_limits::ELECTION_TIMEOUT,
+            listen_before_create: internal_limits::LISTEN_BEFORE_CREATE,
+            auth_token_ttl: AUTH_TOKEN_TTL,
             retention: None,
             quota: None,
             kubernetes_prefix: Some("/registry/".to_owned()),

@@ -9,12 +9,18 @@ use raft_kv_net::PoolSizes;
 use raft_kv_rocks::state::StateOptions;
 
 use super::memory_shares::MemoryShare;
-use crate::limits::{
-    DEFAULT_MEMORY_BYTES, MAX_HANDSHAKES, MAX_LEASES, MAX_WAITING_BYTES, MAX_WATCH_MATCHES,
-    MAX_WATCHERS, MEMORY_PER_LOG_ENTRY, MIN_MEMORY_BYTES, WATCHER_KEY_BYTES,
+use crate::internal_limits::{
+    DEFAULT_MEMORY_BYTES, MAX_HANDSHAKES, MAX_LEASES, MAX_WAITING_BYTES, MAX_WATCHERS,
+    MIN_MEMORY_BYTES, WATCHER_KEY_BYTES,
 };
 use crate::threads::WatchCapacity;
 
+/// A search of the history notes at most this many revisions for a watcher, divided by the number
+/// of the node's watchers. It continues when they are delivered.
+const MAX_WATCH_MATCHES: usize = 4 * 1024 * 1024;
+/// While a member catches up from a snapshot, the leader's log keeps at most one entry for every so
+/// many bytes of the leader's memory.
+const MEMORY_PER_LOG_ENTRY: u64 = 512;
 /// The memory for the timer of one lease, in bytes.
 const LEASE_BYTES: usize = 64;
 /// The memory that each turn for a handshake stands for, in bytes. A slow handshake continues
@@ -151,7 +157,7 @@ fn limits_below(root: &Path) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::*;
+    use crate::internal_limits::*;
 
     #[test]
     fn the_limit_of_an_outer_cgroup_counts() {

@@ -3,7 +3,7 @@
 //! The table has a column for each of three memory sizes, and each column adds up to its size.
 //! Between two columns, every share grows linearly, so the sum is right there as well.
 
-use crate::limits::{DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES};
+use crate::internal_limits::{DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES};
 
 const MIB: u64 = 1024 * 1024;
 

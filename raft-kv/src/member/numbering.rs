@@ -10,8 +10,11 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_types::{Revision, Term};
 
-use crate::limits::{CLOCK_REVISIONS_PER_SECOND, RECOVERY_REVISIONS, RECOVERY_TERMS};
+use crate::internal_limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
 
+/// A new epoch or a restored cluster starts with a revision and a term that are this many times the
+/// number of seconds since the beginning of 2026.
+const CLOCK_REVISIONS_PER_SECOND: u64 = 50_000;
 /// The beginning of 2026, since 1970.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 /// A clock that gives a number with 15 digits is wrong. Nothing would ever lower that number again.

@@ -10,25 +10,30 @@ use raft_kv_store::{StateResult, StateView};
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 
-use crate::limits;
+use crate::internal_limits;
 use crate::threads::NodeRuntime;
 use crate::threads::request_permit::RequestPermit;
+
+/// Maximum number of concurrent range reads and read-only transactions in one process; further ones
+/// wait.
+const MAX_RANGE_READS: usize = 16;
+/// Maximum number of concurrent large reads in one process, including scans of the whole store for
+/// checksums and measurements. Further reads wait. One caller can use half of them.
+const MAX_LARGE_READS: usize = 4;
 
 /// Limits concurrent blocking reads. The limit is shared by all members of the process, as is the
 /// thread pool.
 struct ReadLimiter(LazyLock<FairQueue<Option<NodeId>>>);
 
-/// The limiter for reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. Even such a read is slow
+/// The limiter for reads of at most [`internal_limits::MAX_SHORT_READ_KEYS`] keys. Even such a read is slow
 /// if it has to skip very many deleted keys, so no caller can take all turns.
-static SHORT_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
-    FairQueue::new(limits::MAX_RANGE_READS, limits::MAX_RANGE_READS / 2)
-}));
+static SHORT_READS: ReadLimiter =
+    ReadLimiter(LazyLock::new(|| FairQueue::new(MAX_RANGE_READS, MAX_RANGE_READS / 2)));
 
 /// The limiter for all other reads, including reads of the whole store. Here, too, no caller can
 /// take all turns.
-static LARGE_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
-    FairQueue::new(limits::MAX_LARGE_READS, limits::MAX_LARGE_READS / 2)
-}));
+static LARGE_READS: ReadLimiter =
+    ReadLimiter(LazyLock::new(|| FairQueue::new(MAX_LARGE_READS, MAX_LARGE_READS / 2)));
 
 /// Reads the state on another thread, for the node that the request came from. A read that turns
 /// out to be large is stopped, and starts again when it is its turn among the large ones.
@@ -46,7 +51,7 @@ pub(crate) async fn read_state<R: Send + 'static>(
     let state = runtime.clone();
     let first = read.clone();
     let short = move || {
-        let mut keys = limits::MAX_SHORT_READ_KEYS;
+        let mut keys = internal_limits::MAX_SHORT_READ_KEYS;
         state.read(|view| read_limited(view, &mut keys, &*first))
     };
 
@@ -137,8 +142,8 @@ mod tests {
     #[test]
     fn short_reads_of_one_caller_leave_turns_to_others() {
         let turn = |_| SHORT_READS.0.try_turn(Some(NodeId(u64::MAX)), 1);
-        let turns: Vec<_> = (0..limits::MAX_RANGE_READS).filter_map(turn).collect();
-        assert!(turns.len() <= limits::MAX_RANGE_READS / 2, "{}", turns.len());
+        let turns: Vec<_> = (0..MAX_RANGE_READS).filter_map(turn).collect();
+        assert!(turns.len() <= MAX_RANGE_READS / 2, "{}", turns.len());
     }
 
     /// While others read many keys, a short read is served, and another large one has to wait.
@@ -155,12 +160,13 @@ mod tests {
             read_state(runtime, None, timeout, read)
         };
 
-        let (short, large) = (limits::MAX_SHORT_READ_KEYS, limits::MAX_SHORT_READ_KEYS + 1);
+        let (short, large) =
+            (internal_limits::MAX_SHORT_READ_KEYS, internal_limits::MAX_SHORT_READ_KEYS + 1);
         let timeout = Duration::from_secs(20);
 
         let (open, gate) = std::sync::mpsc::channel::<()>();
         let gate = Arc::new(Mutex::new(gate));
-        let others: Vec<_> = (0..limits::MAX_LARGE_READS as u64)
+        let others: Vec<_> = (0..MAX_LARGE_READS as u64)
             .map(|number| {
                 let gate = gate.clone();
                 let read = move || {

@@ -15,8 +15,10 @@ use raft_kv_types::rate_limiter::RateLimiter;
 use raft_kv_types::{NodeId, RootDigest};
 use tokio::sync::watch;
 
-use crate::limits::{MAX_CA_WATCHES_PER_NODE, MIN_RENEWAL_INTERVAL, RENEWAL_BURST};
+use crate::internal_limits::{MIN_RENEWAL_INTERVAL, RENEWAL_BURST};
 
+/// Maximum number of streams on which one member reports changes of the trusted roots to one node.
+const MAX_CA_WATCHES_PER_NODE: usize = 16;
 /// Maximum number of nodes whose recent renewals are remembered.
 const MAX_TRACKED_NODES: usize = 4096;
 

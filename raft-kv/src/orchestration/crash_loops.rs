@@ -10,9 +10,11 @@ use raft_kv_types::{Event, KeyFamily, WatchBatch};
 
 use super::SystemClock;
 use crate::client::Watch;
-use crate::limits::{CRASH_LOOP_FAILURES, CRASH_LOOP_WINDOW};
+use crate::internal_limits::CRASH_LOOP_WINDOW;
 use crate::{Client, Error, WatchRequest};
 
+/// Number of failed tasks of one slot within `CRASH_LOOP_WINDOW` that make a crash loop.
+const CRASH_LOOP_FAILURES: usize = 3;
 /// How long one check may spend reading reports. The next check continues where it stopped.
 const MAX_READING: Duration = Duration::from_millis(500);
 /// If no report arrives for this long, the watch is assumed to have caught up.

@@ -4,7 +4,7 @@ use raft_kv_formats::messages::call;
 use raft_kv_orchestration::{ObjectCounts, Orchestrator, fence_terms};
 
 use super::SystemClock;
-use crate::limits::MAX_TASKS_COUNTED_ON_REQUEST;
+use crate::internal_limits::MAX_TASKS_COUNTED_ON_REQUEST;
 use crate::{Client, Error, RangeRequest};
 
 /// The result of [`Client::fleet_status`].

@@ -11,7 +11,7 @@ use raft_kv_types::KeyFamily;
 use super::SystemClock;
 use super::stored_alerts::AlertReconciler;
 use crate::cluster::RaftRole;
-use crate::limits::ALERT_CHECK_INTERVAL;
+use crate::internal_limits::ALERT_CHECK_INTERVAL;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, Node, RangeRequest, Revision, Term, WatchRequest};
 

@@ -5,7 +5,7 @@
 //! nothing is written, so a plain key-value store has only the revisions that its clients create.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_orchestration::session::is_outage;
 use raft_kv_orchestration::{
@@ -14,9 +14,12 @@ use raft_kv_orchestration::{
 
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
-use crate::limits::{DUPLICATE_ALERT_LIFETIME, MAX_ALERT_TEXT_BYTES, MAX_SEPARATE_NODE_ALERTS};
+use crate::internal_limits::{MAX_ALERT_TEXT_BYTES, MAX_SEPARATE_NODE_ALERTS};
 use crate::text::{named, shortened};
 use crate::{Client, Error, LocalMember, Term};
+
+/// The alert about a duplicate worker ends once it has not been raised for this long.
+const DUPLICATE_ALERT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The alerts that should be active: the text of each alert, by kind and subject.
 type ActiveAlerts = BTreeMap<(AlertKind, String), String>;

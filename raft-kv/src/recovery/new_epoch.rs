@@ -33,7 +33,7 @@ use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
 use crate::error::DataDirError;
-use crate::limits::MAX_RAISED_REVISION;
+use crate::internal_limits::MAX_RAISED_REVISION;
 use crate::member::config::log_options;
 use crate::member::context::random;
 use crate::member::disk::data_dir::{DataDir, create_log, log_files, write_config_in};

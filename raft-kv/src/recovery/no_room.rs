@@ -15,7 +15,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{ConfState, NodeId};
 
 use super::damage;
-use crate::limits::LASTING_DISK_SHORTAGE;
+use crate::internal_limits::LASTING_DISK_SHORTAGE;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 

@@ -15,7 +15,7 @@ use raft_kv_rocks::check::is_data_file;
 use raft_kv_rocks::scrub::{ScrubControl, ScrubRound};
 use raft_kv_types::error::StorageFailure;
 
-use crate::limits::TASK_ROUND_TIMEOUT;
+use crate::internal_limits::TASK_ROUND_TIMEOUT;
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};

@@ -26,7 +26,7 @@ use super::handlers::{
     alerts, history, info, leases, maintenance, quota, retention, rollback_points,
 };
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
-use crate::limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT, SMALL_RESPONSE_BYTES};
+use crate::internal_limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT, SMALL_RESPONSE_BYTES};
 use crate::member::clock::now_millis;
 use crate::member::context::Consistency;
 use crate::member::context::random;
@@ -306,7 +306,8 @@ impl Service {
     }
 
     async fn leader_report(&self, origin: &RequestOrigin) -> ServiceResult {
-        let reserved = raft_kv_types::KeyRange::prefix(crate::limits::ORCHESTRATION_PREFIX);
+        let reserved =
+            raft_kv_types::KeyRange::prefix(crate::internal_limits::ORCHESTRATION_PREFIX);
         self.member
             .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&reserved)))??;
 

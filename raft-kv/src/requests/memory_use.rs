@@ -1,7 +1,7 @@
 //! Reports how much of each share of its memory a member is using.
 
 use super::context::Service;
-use crate::limits::WATCHER_KEY_BYTES;
+use crate::internal_limits::WATCHER_KEY_BYTES;
 use crate::member::memory_shares::MemoryShare;
 
 /// The size and the current use of one share of a member's memory.

@@ -31,7 +31,7 @@ use crate::ca::readmit::{ReadmissionSettings, ReadmissionTask};
 use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
 use crate::ca::unknown_peer::UnknownPeers;
 use crate::error::StartError;
-use crate::limits;
+use crate::internal_limits;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
 use crate::member::context::{MemberContext, StartAddresses};
@@ -674,7 +674,7 @@ fn spawn_maintenance_tasks(
 async fn check_log_output() -> RoundResult {
     match crate::logging::problem() {
         Some(why) => Err(TaskError::Other(why)),
-        None => Ok(NextRound::after(limits::ALERT_CHECK_INTERVAL)),
+        None => Ok(NextRound::after(internal_limits::ALERT_CHECK_INTERVAL)),
     }
 }
 

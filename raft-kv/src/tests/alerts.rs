@@ -18,7 +18,7 @@ use crate::alerts::monitor::AlertMonitor;
 use crate::auth::AuthChange;
 use crate::backups::BackupKey;
 use crate::certificates::{IssuedFor, NewRotation};
-use crate::limits::{APPLY_STEP_KEYS, MAX_KEY_BYTES};
+use crate::internal_limits::{APPLY_STEP_KEYS, MAX_KEY_BYTES};
 use crate::monitoring::{AlertKind, JobKind};
 use crate::orchestration::{Kind, Next};
 use crate::quota::{AlarmKind, AlarmRequest};

@@ -134,7 +134,7 @@ async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
 
     let listening = listed[1]
         .clone()
-        .tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE));
+        .tuning(tuning().listen_before_create(crate::internal_limits::LISTEN_BEFORE_CREATE));
     let (a, b) = tokio::join!(started(&listed[0]), started(&listening));
     assert_eq!([a.cluster(), b.cluster()], [c.cluster(); 2]);
     end([a, b, c, d]).await;
@@ -152,9 +152,10 @@ async fn finds_members_that_are_not_listed() -> bool {
     have_joined(&[&a, &b, &c]).await;
     a.shutdown().await.unwrap();
     fs::remove_dir_all(&first.data_dir).unwrap();
-    let a =
-        started(&first.tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE)))
-            .await;
+    let a = started(
+        &first.tuning(tuning().listen_before_create(crate::internal_limits::LISTEN_BEFORE_CREATE)),
+    )
+    .await;
     let is_same = a.cluster() == b.cluster();
     end([a, b, c]).await;
     is_same

@@ -20,7 +20,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::*;
 
 use crate::ca::issue::{CertificateSpec, root_key};
-use crate::limits::{MAX_WAITING_BYTES, RENEWAL_BURST};
+use crate::internal_limits::{MAX_WAITING_BYTES, RENEWAL_BURST};
 use crate::member::clock::now_seconds;
 use crate::member::config::{Overrides, Readmission};
 use crate::member::disk::data_dir::DataDir;

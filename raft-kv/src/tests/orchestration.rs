@@ -14,7 +14,7 @@ use raft_kv_types::{
 };
 
 use crate::client::{Client, NewPoint};
-use crate::limits::ORCHESTRATION_PREFIX;
+use crate::internal_limits::ORCHESTRATION_PREFIX;
 use crate::node::Node;
 use crate::orchestration::SystemClock;
 use crate::tests::support::config;

@@ -195,7 +195,7 @@ async fn a_client_cannot_remove_the_undo_points_of_another_with_its_name() {
     let (near, addr) = (node.client(), [node.addr().to_owned()]);
     near.create_point("p", NewPoint::default()).await.unwrap();
     let mut undo = Vec::new();
-    for rollbacks in [1, crate::limits::MAX_UNDO_POINTS] {
+    for rollbacks in [1, crate::internal_limits::MAX_UNDO_POINTS] {
         let (_, token) =
             near.create_token(Role::Client, IssuedFor::Anyone, "ann", None, Some(1)).await.unwrap();
         let client =

@@ -8,7 +8,7 @@ use super::support::{bytes_below, cluster, make_leader, new_client, raised, shut
 use crate::backups::ArchivePlan;
 use crate::certificates::IssuedFor;
 use crate::history::{NewPoint, Retention};
-use crate::limits::{MIN_HISTORY_BYTES, MIN_POINT_BYTES};
+use crate::internal_limits::{MIN_HISTORY_BYTES, MIN_POINT_BYTES};
 use crate::monitoring::AlertKind;
 use crate::{DeleteRequest, KeyRange, PutRequest, Txn, TxnOp, WatchRequest};
 

@@ -31,7 +31,7 @@ use super::own_kind::OwnKind;
 use super::shared::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, stopped};
 use super::snapshots::IncomingSnapshot;
 use super::watch_registry::WatchRegistry;
-use crate::limits::LOW_DISK_CHECK_INTERVAL;
+use crate::internal_limits::LOW_DISK_CHECK_INTERVAL;
 
 /// The maximum number of messages that are taken from the inbox at once.
 const MAX_MESSAGES: usize = 256;

@@ -70,7 +70,10 @@ pub(crate) use watch_registry::WatchCapacity;
 pub(crate) use watch_registry::WatchNotifier;
 pub use watch_registry::WatchRegistry;
 
-use crate::limits;
+use crate::internal_limits;
+
+/// Maximum size of received frames that wait for the Raft thread, in bytes.
+const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;
 
 /// The inputs from which a node's runtime is built.
 pub struct RuntimeParts {
@@ -146,7 +149,8 @@ impl RunningThreads {
 
 /// Returns the timeout of a request. As in etcd, it leaves time for two elections.
 fn request_timeout(election_timeout: Duration) -> Duration {
-    limits::DEFAULT_REQUEST_TIMEOUT + 2 * (election_timeout - limits::ELECTION_TIMEOUT)
+    internal_limits::DEFAULT_REQUEST_TIMEOUT
+        + 2 * (election_timeout - internal_limits::ELECTION_TIMEOUT)
 }
 
 impl NodeRuntime {
@@ -550,7 +554,7 @@ impl NodeRuntime {
     /// Passes a frame from a verified member to the loop. It waits while too many bytes are queued,
     /// which applies back-pressure to the connection.
     pub async fn frame(&self, from: NodeId, frame: PeerFrame, bytes: usize) {
-        while self.inbox_bytes.load(Ordering::Relaxed) > limits::MAX_INBOX_BYTES {
+        while self.inbox_bytes.load(Ordering::Relaxed) > MAX_INBOX_BYTES {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
 

@@ -30,7 +30,7 @@ use super::shared::{ApplyThreadMessage, RaftThreadMessage, stopped};
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::stages::TracedRequests;
 use super::waiting_reads::Answer;
-use crate::limits;
+use crate::internal_limits;
 
 /// The maximum number of inputs for one call of the engine.
 const MAX_INPUTS: usize = 4096;
@@ -105,13 +105,13 @@ pub(super) struct RaftThread {
 
 impl RaftThread {
     pub(super) async fn run(mut self) {
-        let mut next_tick = Instant::now() + limits::TICK;
+        let mut next_tick = Instant::now() + internal_limits::TICK;
         let mut timer = pin!(sleep_until(TimerInstant::from_std(next_tick)));
         let mut arrived = Vec::new();
 
         loop {
             let delayed_ticks = self.engine.ticks_together() - 1;
-            let last_tick = next_tick + limits::TICK * delayed_ticks;
+            let last_tick = next_tick + internal_limits::TICK * delayed_ticks;
             let until =
                 TimerInstant::from_std(self.wake.map_or(last_tick, |wake| last_tick.min(wake)));
             if timer.deadline() != until {
@@ -141,7 +141,7 @@ impl RaftThread {
 
             // If this thread is still behind, drop the remaining ticks.
             if now >= next_tick {
-                next_tick = now + limits::TICK;
+                next_tick = now + internal_limits::TICK;
                 let leads = self.leadership.borrow().ready;
                 self.counts.late_heartbeats.fetch_add(leads.into(), Ordering::Relaxed);
             }
@@ -426,7 +426,7 @@ fn add_ticks(inputs: &mut Vec<EngineInput<Durable>>, next: &mut Instant, now: In
     for _ in 0..limit {
         if now >= *next {
             inputs.push(EngineInput::Tick);
-            *next += limits::TICK;
+            *next += internal_limits::TICK;
         }
     }
 }

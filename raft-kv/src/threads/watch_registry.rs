@@ -14,7 +14,10 @@ use raft_kv_types::{NodeId, Revision, RevisionEvents, WatchRequest};
 use tokio::sync::Notify;
 
 use super::history_searcher::HistorySearcher;
-use crate::limits;
+
+/// Maximum number of concurrent reads of history for watchers on one node. Each holds about
+/// `WATCH_BATCH_BYTES`.
+const MAX_WATCH_READS: usize = 8;
 
 /// Tells the consumer of a set of watchers which of them may have events. The consumer adds them to
 /// its own queue, because no write could be published while the registry did that.
@@ -98,7 +101,7 @@ impl WatchRegistry {
             shares: FairBudget::new(capacity.watchers, capacity.watchers / 8),
             searcher: Arc::default(),
             max_matches: capacity.matches,
-            reads: FairQueue::new(limits::MAX_WATCH_READS, limits::MAX_WATCH_READS),
+            reads: FairQueue::new(MAX_WATCH_READS, MAX_WATCH_READS),
         }
     }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use raft_kv::certificates::{UnlockKey, is_locked};
 use raft_kv::cluster::{MemberKind, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
-use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::Advice;
+use raft_kv::serving::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::serving::{ClientPolicy, bind_error, bind_tcp};
 use raft_kv::{ClusterId, Config, Error, Memory, Node, NodeId, Tuning};
 use raft_kv_migration::{

@@ -6,7 +6,7 @@ use std::io::{Read, Seek, SeekFrom};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message;
-use raft_kv_formats::state_record::StateRecord;
+use raft_kv_formats::state_record::{MAX_RAISED_REVISION, StateRecord};
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
 use super::bbolt::{Cursor, Database, Pair, SHA256_BYTES, damaged, read_failed, sha256};
@@ -16,7 +16,6 @@ use super::schema::{
     UserMessage, WRITTEN_BY_RAFT_KV,
 };
 use raft_kv_formats::backup::FormatError;
-use raft_kv_formats::limits::MAX_RAISED_REVISION;
 
 /// The length of a database is a multiple of this. etcd uses the remainder to tell whether a
 /// checksum follows.

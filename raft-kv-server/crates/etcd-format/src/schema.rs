@@ -3,9 +3,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
+use raft_kv_formats::state_record::MAX_RAISED_REVISION;
 use raft_kv_types::{PermissionKind, Revision};
-
-use raft_kv_formats::limits::MAX_RAISED_REVISION;
 
 pub const KEYS: &str = "key";
 pub const META: &str = "meta";

@@ -7,7 +7,7 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use raft_kv::limits::{MAX_JSON_WATCH_MESSAGE_BYTES, MAX_WATCH_MESSAGE_BYTES};
+use raft_kv::serving::limits::MAX_JSON_WATCH_MESSAGE_BYTES;
 use raft_kv::serving::{LogLimit, RevisionPart, WatchSet};
 use raft_kv::{Error, Event, Header, Rejection, Revision};
 use raft_kv_grpc::codec;
@@ -18,6 +18,10 @@ use super::queue::{Framing, ResponseSink, StreamEnd};
 use super::{fragment, messages};
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::etcd::convert;
+
+/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger revision
+/// cancels the watch as compacted.
+const MAX_WATCH_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a watcher did not receive the whole revision.
 pub(super) enum NotSent {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_kv::kv::RevisionEvents;
 use raft_kv::serving::WatchSet;
-use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch, limits};
+use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use rand::Rng;
@@ -25,6 +25,9 @@ use super::stream_budget::StreamBudget;
 use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status;
+
+/// A watch stream does not keep history in memory if its client has not read from it for this long.
+const WATCH_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The conditions, other than requests and events, that a stream waits for.
 pub(super) struct EndConditions {
@@ -423,7 +426,7 @@ async fn next_response(
     budget: &mut StreamBudget,
     progress_requested: bool,
 ) -> Result<NextResponse, StreamEnd> {
-    match tokio::time::timeout(limits::WATCH_STALL_TIMEOUT, out.wait_for_demand()).await {
+    match tokio::time::timeout(WATCH_STALL_TIMEOUT, out.wait_for_demand()).await {
         Ok(result) => result?,
         Err(_) => {
             set.let_go();

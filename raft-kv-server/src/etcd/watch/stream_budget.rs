@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use raft_kv::limits::{SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES};
+use raft_kv::serving::limits::{SMALL_RESPONSE_BYTES, WATCH_BATCH_BYTES};
 
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 

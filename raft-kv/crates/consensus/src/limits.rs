@@ -2,11 +2,6 @@
 
 pub use raft_kv_types::limits::*;
 
-// Recovery and restore
-
-/// Size of the log entries that a recovery applies at once, in bytes.
-pub const RECOVERY_READ_BYTES: u64 = 8 * 1024 * 1024;
-
 // The Raft log and its clock
 
 /// Maximum size of the requests that are combined into one log entry, in bytes. A single larger
@@ -19,13 +14,8 @@ pub const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + MAX_ENTRY_BATCH_BYTES + 6
 pub const MAX_APPEND_BYTES: u64 = 256 * 1024;
 /// Maximum number of unacknowledged append messages to one follower.
 pub const MAX_INFLIGHT_APPENDS: usize = 64;
-/// The replication lag beyond which a follower counts as catching up, in bytes.
-pub const MAX_NEAR_FOLLOWER_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of unacknowledged append messages to a follower that is catching up.
 pub const MAX_CATCH_UP_APPENDS: usize = 8;
-/// Maximum size of proposed but uncommitted entries, in bytes. Beyond it, clients are asked to
-/// wait.
-pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum size of the committed entries that are passed to the state machine at once, in bytes.
 pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum size of the committed entries that wait for the state machine in memory, in bytes.
@@ -34,18 +24,10 @@ pub const MAX_APPLY_LAG_BYTES: usize = 16 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.
 pub const MAX_RAFT_NUMBER: u64 = 1 << 60;
-/// Maximum length of the context in a heartbeat, in bytes.
-pub const MAX_PEER_CONTEXT_BYTES: usize = 64;
-/// Maximum number of linearizable reads that wait for Raft's confirmation; further ones are
-/// rejected.
-pub const MAX_PENDING_READS: usize = 4096;
 /// Size of the part of the log that is cached in memory for followers, in bytes.
 pub const LOG_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Size of a segment file of the Raft log, in bytes. A larger record has its own, larger file.
 pub const LOG_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-/// Number of emptied segment files of the Raft log that are kept for reuse. One flush of the state
-/// frees about as many.
-pub const LOG_SPARE_SEGMENTS: usize = 16;
 /// Number of ticks between heartbeats.
 pub const HEARTBEAT_TICKS: usize = 2;
 /// The default and minimum number of ticks without a leader before an election: the election

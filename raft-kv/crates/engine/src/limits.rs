@@ -20,17 +20,10 @@ pub const WATCH_BATCH_BYTES: usize = 1024 * 1024;
 
 // Quota and disk space
 
-/// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if
-/// the quota is smaller.
-pub const MIN_KEPT_LOG_BYTES: u64 = 8 * 1024 * 1024;
-/// The Raft log keeps at most this many bytes of flushed entries, unless a follower lacks more.
-pub const USUAL_KEPT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// How often a member checks its free disk space.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member checks its free disk space when less than 1 GiB or four reserves are free.
 pub const LOW_DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A member's free space no longer counts if the member has not reported it for this long.
-pub const DISK_REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// A member pauses when its free disk space falls below this many bytes, or below a quarter of its
 /// reserve if that is less.
 pub const MAX_PAUSE_FLOOR_BYTES: u64 = 64 * 1024 * 1024;
@@ -39,9 +32,6 @@ pub const LASTING_DISK_SHORTAGE: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 
-/// A new epoch or a restored cluster starts with a revision and a term that are this many times the
-/// number of seconds since the beginning of 2026.
-pub const CLOCK_REVISIONS_PER_SECOND: u64 = 50_000;
 /// How much the revision is increased if the clock does not yield a higher revision. This covers a
 /// week of 1,500 writes per second.
 pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
@@ -51,9 +41,6 @@ pub const RECOVERY_TERMS: u64 = 1_000_000_000;
 
 // Snapshots between members
 
-/// How long the checkpoint of an interrupted transfer, and the log after it, are kept for the next
-/// attempt.
-pub const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
 /// The leader keeps extra log entries for a member that catches up from a snapshot, unless the
 /// member has made no progress for this long.
 pub const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,8 +51,6 @@ pub const LAG_TREND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of requests that are combined into one log entry.
 pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
-/// A log entry gets no more requests once they return or keep this many previous values.
-pub const MAX_ENTRY_LOADED_VALUES: usize = 16;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 /// Maximum size of the local requests that wait for a response on one node, in bytes. Each request
@@ -78,8 +63,5 @@ pub const TICK: Duration = Duration::from_millis(50);
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest election timeout that can be set.
 pub const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a leader may delay notifying the other members of committed entries if none of their
-/// clients waits for them. The next entries carry the same information.
-pub const MAX_COMMIT_NOTIFICATION_DELAY: Duration = Duration::from_millis(2);
 
 const _: () = assert!(ELECTION_TIMEOUT.as_millis() == TICK.as_millis() * ELECTION_TICKS as u128);

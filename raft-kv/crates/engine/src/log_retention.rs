@@ -16,8 +16,12 @@ use raft_kv_types::{Index, SnapshotMeta};
 
 use crate::engine::{Engine, EngineOutput};
 use crate::flush_schedule::{Flush, LogRetention};
-use crate::limits::{MIN_KEPT_LOG_BYTES, USUAL_KEPT_LOG_BYTES};
 
+/// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if
+/// the quota is smaller.
+const MIN_KEPT_LOG_BYTES: u64 = 8 * 1024 * 1024;
+/// The Raft log keeps at most this many bytes of flushed entries, unless a follower lacks more.
+const USUAL_KEPT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// The log keeps entries for a follower that was heard from within this time.
 const ACTIVE_FOLLOWER_WINDOW: Duration = Duration::from_secs(10);
 

@@ -7,8 +7,10 @@ use std::time::Duration;
 use raft_kv_types::{Index, NodeId};
 
 use crate::disk::DiskSpace;
-use crate::limits::CHECKPOINT_RETENTION;
 
+/// How long the checkpoint of an interrupted transfer, and the log after it, are kept for the next
+/// attempt.
+const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
 /// A member that has received a whole snapshot is probed after it has been silent for this long.
 const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// How long an unused checkpoint is kept while the disk is low.

@@ -18,6 +18,12 @@ use crate::pending_requests::Attempt;
 use crate::wire::PeerFrame;
 use crate::{limits, membership};
 
+/// A log entry gets no more requests once they return or keep this many previous values.
+const MAX_ENTRY_LOADED_VALUES: usize = 16;
+/// How long a leader may delay notifying the other members of committed entries if none of their
+/// clients waits for them. The next entries carry the same information.
+const MAX_COMMIT_NOTIFICATION_DELAY: Duration = Duration::from_millis(2);
+
 impl<L: LogView> Engine<L> {
     /// Batches pending requests into entries, or forwards them to the leader. Requests stay in the
     /// queue while they cannot be committed or applied, so a request that times out there has
@@ -180,7 +186,7 @@ impl<L: LogView> Engine<L> {
             return Ok(());
         };
 
-        let latest = now + limits::MAX_COMMIT_NOTIFICATION_DELAY;
+        let latest = now + MAX_COMMIT_NOTIFICATION_DELAY;
         let deadline = *self.commit_announcer.deadline.get_or_insert(latest);
         let is_awaited = self.commit_announcer.forwarded > announced;
         if is_awaited || now >= deadline {
@@ -367,7 +373,7 @@ struct EntryBatcher {
 /// large that is.
 fn weight(command: &Command) -> usize {
     const WHOLE_ENTRY: usize = limits::MAX_ENTRY_BATCH_REQUESTS;
-    const LOADED_VALUE: usize = WHOLE_ENTRY / limits::MAX_ENTRY_LOADED_VALUES;
+    const LOADED_VALUE: usize = WHOLE_ENTRY / MAX_ENTRY_LOADED_VALUES;
 
     fn of_put(request: &PutRequest) -> usize {
         if request.prev_kv || request.ignore_value { LOADED_VALUE } else { 1 }
@@ -491,7 +497,7 @@ mod tests {
         };
         let put = PutRequest::new("k", "");
         let delete = |range| DeleteRequest { prev_kv: true, ..DeleteRequest::new(range) };
-        let few = limits::MAX_ENTRY_LOADED_VALUES;
+        let few = MAX_ENTRY_LOADED_VALUES;
 
         for (command, expect) in [
             (Command::Put(put.clone()), limits::MAX_ENTRY_BATCH_REQUESTS),

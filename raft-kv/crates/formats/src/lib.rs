@@ -8,7 +8,6 @@
 //! | [`backup`] | the format of backup files, with its reader and writer |
 //! | [`state_record`] | the records of an export or an import |
 //! | [`node_config`] | the file `node`, and the checks of names and addresses |
-//! | [`limits`] | the limits of the crates below |
 //!
 //! # Invariants
 //! - Decoding never panics, and allocates no more than the input or a limit justifies.
@@ -22,7 +21,6 @@
 #[allow(missing_docs)]
 pub mod backup;
 pub mod info;
-pub mod limits;
 pub mod messages;
 pub mod node_config;
 pub mod state_record;

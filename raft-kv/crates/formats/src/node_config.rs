@@ -5,9 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::validate::is_plain_name;
-use raft_kv_types::{ClusterId, NodeId};
-
-use crate::limits;
+use raft_kv_types::{ClusterId, NodeId, limits};
 
 /// Identifies the member that the data directory belongs to.
 pub const NODE_FILE: &str = "node";

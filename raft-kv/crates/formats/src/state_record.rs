@@ -1,6 +1,7 @@
 //! The records in which a state is exported to, and imported from, the formats of other stores.
 
 use bytes::Bytes;
+pub use raft_kv_store::limits::MAX_RAISED_REVISION;
 use raft_kv_types::{KeyValue, LeaseId, Permission, Revision};
 
 /// One key, lease, user or role of a state.

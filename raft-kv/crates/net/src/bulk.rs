@@ -20,6 +20,7 @@ mod receive;
 mod send;
 
 use std::path::Path;
+use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
@@ -30,8 +31,9 @@ use raft_kv_types::{wire_enum, wire_struct};
 pub use receive::{BulkConn, BulkIncoming};
 
 use crate::frame::{FrameError, FrameReader};
-use crate::limits::SNAPSHOT_STALL_TIMEOUT;
 
+/// A snapshot transfer is aborted if its sender has sent nothing for this long.
+const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of a file name in bytes.
 const MAX_FILE_NAME: usize = 255;
 /// Buffer size for hashing files.

@@ -35,6 +35,26 @@ use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;
 use crate::{limits, tls};
 
+/// Maximum number of connections to one node from joining nodes, which have no certificate. The
+/// limit is lower with little memory. One address can use half of them.
+const MAX_JOIN_CONNECTIONS: usize = 512;
+/// One of this many handshakes is reserved for this machine, and for addresses where a valid
+/// certificate was used. Once as many are in progress, clients must also prove that they receive
+/// packets at their address.
+const RESERVED_HANDSHAKE_PARTS: usize = 8;
+/// The requested receive buffer of the UDP socket, in bytes. With a smaller one, a snapshot makes
+/// the kernel drop datagrams, including heartbeats. Linux grants at most `net.core.rmem_max`.
+const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of authenticated connections that wait to be accepted by the node.
+const ACCEPT_QUEUE: usize = 64;
+/// Number of packets that the other side acknowledges at once, without waiting for more.
+///
+/// Frames to a member and frames from it use separate connections, so acknowledgements are sent on
+/// their own. A new connection may have ten packets in flight.
+const PACKETS_PER_ACK: u32 = 8;
+/// The assumed round-trip time before one has been measured. If the first packet arrives before its
+/// receiver listens, it is sent again after three times this value.
+const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(50);
 /// Sent by the listener on the first stream after it has admitted the peer.
 pub(crate) const ADMITTED: u8 = 1;
 /// How long a closing endpoint waits for its peers to be notified.
@@ -138,14 +158,14 @@ impl Endpoint {
             quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime)
         };
         let socket = bind_udp(listen).and_then(|socket| {
-            socket2::SockRef::from(&socket).set_recv_buffer_size(limits::SOCKET_BUFFER_BYTES)?;
+            socket2::SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
             Ok(socket)
         });
         let quinn = socket
             .and_then(open)
             .map_err(|error| bind_error(format!("listen address {listen}"), &error))?;
 
-        let (sender, accepted) = mpsc::channel(limits::ACCEPT_QUEUE);
+        let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE);
         let registry = Arc::new(Mutex::new(ConnectionRegistry::default()));
         let peer_callers = Arc::new(Mutex::new(Vec::new()));
         let listener = ConnectionAcceptor {
@@ -155,8 +175,8 @@ impl Endpoint {
             live: live.clone(),
             registry: registry.clone(),
             accepted: sender,
-            handshakes: FairBudget::new(handshakes, handshakes / limits::RESERVED_HANDSHAKE_PARTS),
-            joining: FairBudget::new((2 * handshakes).min(limits::MAX_JOIN_CONNECTIONS), 0),
+            handshakes: FairBudget::new(handshakes, handshakes / RESERVED_HANDSHAKE_PARTS),
+            joining: FairBudget::new((2 * handshakes).min(MAX_JOIN_CONNECTIONS), 0),
             pool,
             known: KnownSources::default(),
         };
@@ -345,13 +365,13 @@ fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("the timeout is in range");
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
+    acks.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK - 1));
 
     transport
         .ack_frequency_config(Some(acks))
         .congestion_controller_factory(Arc::new(CongestionControl))
         .max_idle_timeout(Some(idle))
-        .initial_rtt(limits::INITIAL_ROUND_TRIP)
+        .initial_rtt(INITIAL_ROUND_TRIP)
         .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))
         .send_window(u64::from(limits::VERIFIED_WINDOW_BYTES))
         .datagram_receive_buffer_size(None)
@@ -404,7 +424,7 @@ struct ConnectionAcceptor {
 /// closes.
 async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
     static IGNORED: LogLimit = LogLimit::new();
-    let max_unvalidated = listener.handshakes.guaranteed() / limits::RESERVED_HANDSHAKE_PARTS;
+    let max_unvalidated = listener.handshakes.guaranteed() / RESERVED_HANDSHAKE_PARTS;
 
     while let Some(incoming) = quinn.accept().await {
         // Under load, clients must prove that they own their address before a handshake is started.

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use raft_kv_types::rate_limiter::RateLimiter;
 
-use crate::limits::MAX_FAILING_CLIENTS;
+/// Maximum number of clients whose failed joins, or whose wrong passwords, are remembered.
+const MAX_FAILING_CLIENTS: usize = 4096;
 
 /// How many failures are tolerated, and how fast they are forgotten.
 #[derive(Clone, Copy, Debug)]

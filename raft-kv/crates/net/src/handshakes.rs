@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::limits::MAX_KNOWN_SOURCES;
+/// Maximum number of addresses that are remembered because a valid certificate was used there.
+const MAX_KNOWN_SOURCES: usize = 4096;
 
 /// Returns the key under which the per-address limits count `from`. IPv6 addresses are grouped by
 /// /64 network, because the owner of one address usually controls the whole network.

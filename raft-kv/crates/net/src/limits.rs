@@ -9,9 +9,6 @@ pub use raft_kv_pki::limits::*;
 /// Memory that a request in progress is charged at least, in bytes. A larger request is charged its
 /// size.
 pub const OPEN_REQUEST_BYTES: usize = 8 * 1024;
-/// Memory that a request over QUIC is charged in addition while parts of it are missing, in bytes.
-/// QUIC's reassembly buffer can waste this much on a single stream.
-pub const REASSEMBLY_BYTES: usize = 32 * 1024;
 /// Size up to which a response never waits for larger responses, in bytes. Small responses have a
 /// separate share of the memory.
 pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
@@ -32,23 +29,12 @@ pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Memory that a client's connection to the member port is charged, in bytes. It covers QUIC's
 /// state, the tables for [`MAX_STREAMS_PER_CONNECTION`] streams, and the smallest receive window.
 pub const QUIC_CONNECTION_BYTES: usize = 256 * 1024;
-/// Maximum number of connections to one node from joining nodes, which have no certificate. The
-/// limit is lower with little memory. One address can use half of them.
-pub const MAX_JOIN_CONNECTIONS: usize = 512;
 /// Longest duration of a connection from a joining node.
 pub const MAX_JOIN_CONNECTION_TIME: Duration = Duration::from_secs(30);
-/// Maximum number of addresses that are remembered because a valid certificate was used there.
-pub const MAX_KNOWN_SOURCES: usize = 4096;
-/// Maximum number of clients whose failed joins, or whose wrong passwords, are remembered.
-pub const MAX_FAILING_CLIENTS: usize = 4096;
 /// Maximum number of QUIC handshakes that one node serves at the same time. The limit is lower with
 /// less than 4 GiB of memory. One address can use half of them, and further clients have to send
 /// their first packet again.
 pub const MAX_HANDSHAKES: usize = 512;
-/// One of this many handshakes is reserved for this machine, and for addresses where a valid
-/// certificate was used. Once as many are in progress, clients must also prove that they receive
-/// packets at their address.
-pub const RESERVED_HANDSHAKE_PARTS: usize = 8;
 /// A handshake that takes longer than this can continue, but no longer counts as being served.
 pub const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
 /// Maximum number of streams that a peer may open on one connection.
@@ -65,18 +51,8 @@ pub const UNVERIFIED_WINDOW_BYTES: u32 = 64 * 1024;
 pub const VERIFIED_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Receive window of one stream, in bytes.
 pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The requested receive buffer of the UDP socket, in bytes. With a smaller one, a snapshot makes
-/// the kernel drop datagrams, including heartbeats. Linux grants at most `net.core.rmem_max`.
-pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of authenticated connections that wait to be accepted by the node.
-pub const ACCEPT_QUEUE: usize = 64;
 /// A connection without any packet for this long is closed.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of packets that the other side acknowledges at once, without waiting for more.
-///
-/// Frames to a member and frames from it use separate connections, so acknowledgements are sent on
-/// their own. A new connection may have ten packets in flight.
-pub const PACKETS_PER_ACK: u32 = 8;
 /// Interval of the keep-alive packets that the side which opened a connection sends.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// If a member has sent no packet for this long, its clients move their reads and watches to
@@ -86,12 +62,6 @@ pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response is aborted if its client reads nothing of it for this long. A connection of the etcd
 /// API is closed if its client answers no probe for this long.
 pub const CLIENT_SILENCE_TIMEOUT: Duration = Duration::from_secs(45);
-/// The assumed round-trip time before one has been measured. If the first packet arrives before its
-/// receiver listens, it is sent again after three times this value.
-pub const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(50);
-/// Pause after the first failed connection attempt to a member. It doubles up to
-/// [`MAX_DIAL_PAUSE`].
-pub const MIN_DIAL_PAUSE: Duration = Duration::from_millis(50);
 /// Longest pause between two connection attempts to a member.
 pub const MAX_DIAL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -99,19 +69,13 @@ pub const MAX_DIAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Size of a chunk of a snapshot file, in bytes. Each chunk has a checksum.
 pub const BULK_CHUNK_BYTES: usize = 256 * 1024;
-/// Size of a chunk of a snapshot file if the transfer rate is low, in bytes.
-pub const MIN_BULK_CHUNK_BYTES: usize = 16 * 1024;
 /// Maximum size of a snapshot frame, in bytes: a chunk with its checksum, or the header.
 pub const MAX_BULK_FRAME_BYTES: usize = 1024 * 1024;
 /// Maximum number of files in a snapshot.
 pub const MAX_BULK_FILES: u32 = 100_000;
-/// A snapshot transfer is aborted if its sender has sent nothing for this long.
-pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 // The Raft log and its clock
 
-/// Maximum number of frames queued for one member.
-pub const MAX_PEER_OUTBOX_FRAMES: usize = 4096;
 /// Maximum size of the frames queued for one member, in bytes. Beyond it, frames are dropped and
 /// Raft is notified.
 pub const MAX_PEER_OUTBOX_BYTES: usize = 16 * 1024 * 1024;

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::limits::{MAX_PEER_OUTBOX_BYTES, MAX_PEER_OUTBOX_FRAMES};
+use crate::limits::MAX_PEER_OUTBOX_BYTES;
+
+/// Maximum number of frames queued for one member.
+const MAX_PEER_OUTBOX_FRAMES: usize = 4096;
 
 /// Selects one of the two streams to a peer. Frames are ordered within a stream, but not between
 /// the streams.

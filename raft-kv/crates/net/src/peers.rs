@@ -26,12 +26,15 @@ use crate::connections::{PeerConn, RegisteredConnection};
 use crate::dial::{NEXT_ADDRESS_DELAY, no_response};
 use crate::endpoint::Endpoint;
 use crate::frame::{FrameError, FrameReader, write_frames};
-use crate::limits::{MAX_DIAL_PAUSE, MAX_FRAME_BYTES, MIN_DIAL_PAUSE};
+use crate::limits::{MAX_DIAL_PAUSE, MAX_FRAME_BYTES};
 pub use crate::outbox::FramePriority;
 use crate::outbox::Outbox;
 use crate::peer_addresses::PeerAddresses;
 use crate::peer_traffic::{PeerTraffic, SentCounters};
 
+/// Pause after the first failed connection attempt to a member. It doubles up to
+/// `MAX_DIAL_PAUSE`.
+const MIN_DIAL_PAUSE: Duration = Duration::from_millis(50);
 /// How long pending writes may take when a connection is renewed.
 const RENEWAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer gets to read the last frames of a renewed connection.

@@ -23,13 +23,15 @@ use crate::fair_share::{BudgetShare, FairBudget, Turn};
 use crate::frame::length_prefix;
 use crate::limits::{
     CLIENT_SILENCE_TIMEOUT, MAX_JOIN_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, OPEN_REQUEST_BYTES,
-    REASSEMBLY_BYTES, REQUEST_READ_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
-    UNCOUNTED_RESPONSE_BYTES,
+    REQUEST_READ_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES,
 };
 use crate::live_trust::LiveTrust;
 use crate::memory_pool::{MemoryPool, with_reservation};
 use crate::tls::VerifiedPeer;
 
+/// Memory that a request over QUIC is charged in addition while parts of it are missing, in bytes.
+/// QUIC's reassembly buffer can waste this much on a single stream.
+const REASSEMBLY_BYTES: usize = 32 * 1024;
 /// The memory that QUIC needs for an unacknowledged frame in addition to its content, in bytes.
 const SENT_FRAME_OVERHEAD_BYTES: usize = 256;
 

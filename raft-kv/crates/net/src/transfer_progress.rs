@@ -12,8 +12,10 @@ use raft_kv_types::rate_limiter::RateLimiter;
 use raft_kv_types::{NodeId, TransferCounts, TransferStatus};
 use tokio::time::Instant;
 
-use crate::limits::{BULK_CHUNK_BYTES, MIN_BULK_CHUNK_BYTES};
+use crate::limits::BULK_CHUNK_BYTES;
 
+/// Size of a chunk of a snapshot file if the transfer rate is low, in bytes.
+const MIN_BULK_CHUNK_BYTES: usize = 16 * 1024;
 /// The interval between two progress messages in the log. Shorter transfers log none.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 

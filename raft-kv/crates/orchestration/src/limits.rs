@@ -16,10 +16,6 @@ pub const MAX_LABEL_NAME_BYTES: usize = 512;
 pub const MAX_LABEL_VALUE_BYTES: usize = 512;
 /// Maximum number of objects that one object or task refers to.
 pub const MAX_REFS: usize = 64;
-/// Maximum number of indexes of a kind.
-pub const MAX_INDEXES: usize = 16;
-/// Maximum number of values that an object has in all indexes together.
-pub const MAX_INDEX_ENTRIES: usize = 64;
 /// Maximum number of conflicts with the indexes of a kind that are listed.
 pub const MAX_LISTED_CONFLICTS: usize = 100;
 /// Maximum size of the spec of an object or task, in bytes.
@@ -41,15 +37,6 @@ pub const MAX_WORKER_MESSAGE_BYTES: usize = 1024 * 1024;
 pub const MAX_DESCRIPTION_BYTES: usize = 128 * 1024;
 /// Maximum length of the problem that a worker reports, in bytes. Longer text is truncated.
 pub const MAX_PROBLEM_BYTES: usize = 512;
-/// While a second process keeps using a worker's certificate, the alert about it is raised again at
-/// this interval.
-pub const DUPLICATE_ALERT_INTERVAL: Duration = Duration::from_secs(20);
-/// The alert about a duplicate worker ends once it has not been raised for this long.
-pub const DUPLICATE_ALERT_LIFETIME: Duration = Duration::from_secs(60);
-/// For this long after a task has failed, retries of its slot avoid the same worker.
-pub const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
-/// Maximum number of task failures that a cache remembers for the placement of retries.
-pub const MAX_REMEMBERED_FAILURES: usize = 10_000;
 /// Length of a generated task ID, in letters and digits.
 pub const TASK_ID_LEN: usize = 25;
 /// Maximum number of conditions in one batch of changes of tasks and state. Each change needs one
@@ -71,41 +58,20 @@ pub const MAX_KEYS_PER_LIST_STEP: usize = 1000;
 /// Target size of a page of a listing, a watch message and an update for a worker, in bytes. The
 /// item that reaches this size is the last one included.
 pub const MAX_PAGE_BYTES: usize = 1024 * 1024;
-/// Minimum interval between two transactions with which a member writes the reports of its workers.
-pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of object kinds that are counted.
-pub const MAX_COUNTED_KINDS: usize = 64;
-/// Maximum number of stored alerts.
-pub const MAX_ALERTS: usize = 256;
-/// Maximum length of an alert's subject, in bytes.
-pub const MAX_SUBJECT_BYTES: usize = 256;
 /// Maximum length of an alert's text, in bytes.
 pub const MAX_ALERT_TEXT_BYTES: usize = 1_024;
-/// Maximum number of existing objects or tasks in one step of the initial listing of a watch.
-pub const MAX_OBJECTS_PER_WATCH_STEP: usize = 200;
 /// Pause before a watch of tasks and state that ended is started again.
 pub const ORCHESTRATION_WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub const MAX_ORCHESTRATION_ATTEMPTS: usize = 32;
-/// Longest pause before a change that conflicts with concurrent changes is attempted again.
-pub const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(200);
-/// How long a transaction with an unknown outcome is sent again to learn the outcome.
-pub const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial backoff before a controller retries a key that has failed. It doubles with each further
-/// failure.
-pub const FIRST_RECONCILE_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum backoff before a controller retries a key that has failed.
 pub const MAX_RECONCILE_PAUSE: Duration = Duration::from_secs(30);
 /// Default for the time that a controller can spend on one key before the call is dropped.
 pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tasks whose status one transaction takes from their node.
 pub const MAX_REPORTS_PER_TXN: usize = 64;
-/// Maximum number of tasks of a slot that are searched for finished ones.
-pub const MAX_SLOT_SCAN: usize = 256;
 /// Maximum number of finished tasks of a slot that one transaction removes.
 pub const MAX_TRIMMED_PER_TXN: usize = 8;
-/// Maximum number of tasks of a node that are examined before the node's record is removed.
-pub const MAX_NODE_TASK_SCAN: usize = 4096;
 
 // Sessions of workers
 
@@ -116,21 +82,10 @@ pub const MISSED_HEARTBEATS: u32 = 3;
 /// Number of heartbeat intervals after which the workers of a lost member become unreachable,
 /// unless they have reconnected to another member.
 pub const MEMBER_LEASE_HEARTBEATS: u32 = 2 * MISSED_HEARTBEATS;
-/// With more workers than this, the heartbeat interval and the time to down double, and again with
-/// twice as many.
-pub const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
-/// Maximum factor by which the heartbeat interval and the time to down can grow.
-pub const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
 /// Default and minimum time before an unreachable worker is considered down, in heartbeat
 /// intervals. Workers that are cut off together all become unreachable within this time, even if
 /// their member is lost with them.
 pub const MIN_DOWN_AFTER_HEARTBEATS: u32 = 5;
-/// A worker considers its session lost this many heartbeat intervals before it can be declared
-/// down.
-pub const LOST_NOTICE_HEARTBEATS: u32 = 2;
-/// Minimum number of unreachable workers that indicates a network outage. They must also make up
-/// more than half of the workers that are not down. During an outage, no worker is declared down.
-pub const MIN_OUTAGE_WORKERS: usize = 3;
 /// Random variation of the heartbeat interval, in percent.
 pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;
 /// How long a worker waits for a response of its manager, in percent of the heartbeat interval.

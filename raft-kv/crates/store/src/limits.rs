@@ -7,9 +7,6 @@ pub use raft_kv_types::limits::*;
 
 /// Maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 8;
-/// Bytes that each comparison and operation adds to the size of a writing transaction, besides its
-/// encoded length. A decoded operation occupies much more memory than an encoded one.
-pub const TXN_OP_OVERHEAD_BYTES: usize = 96;
 /// Maximum number of ranges in a transaction.
 ///
 /// The search for keys takes time even if there are none, because keys that were deleted lately are
@@ -27,18 +24,12 @@ pub const VALUE_READ_BYTES: usize = 4 * 1024;
 /// its length, and [`CHANGE_OVERHEAD_BYTES`]. All of this data is held in memory at once. Other
 /// deletes have no limit.
 pub const MAX_DELETE_BYTES: usize = 32 * 1024 * 1024;
-/// Amount that a range in a transaction is charged for each key that the same transaction has
-/// already deleted, in bytes. The range has to skip these keys one by one.
-pub const SKIPPED_KEY_BYTES: usize = 32;
 /// Number of earlier deleted keys that cost a command as much as one key that it reads. The store
 /// keeps deleted keys for a while, and a search of their range skips them one by one.
 pub const SKIPPED_KEYS_PER_READ: u64 = 16;
 /// Maximum number of earlier deleted keys that one transaction may skip, or any request of a user
 /// that is not an administrator.
 pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
-/// Maximum number of previously deleted keys that any other delete, or the expiry or revocation of
-/// a lease, may skip.
-pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
 /// Maximum number of keys that a client without administrator rights may change in one rollback.
 /// With authentication enabled, the limit also applies to the client's deletes, transactions and
 /// undos, and to the changes since the revision of a rollback point that it creates. Every
@@ -46,16 +37,11 @@ pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
 pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
 /// Maximum number of fences.
 pub const MAX_FENCES: usize = 1_000;
-/// Maximum by which the term of a fence can exceed the revision and the term of Raft.
-pub const MAX_FENCE_LEAD: u64 = 1_000_000_000;
 /// Maximum number of clients whose last response is kept for retries.
 pub const MAX_RETRY_CLIENTS: u64 = 10_000;
 /// Maximum size of a response that is kept for retries, in bytes. A write with a retry ID is rejected
 /// if its response is larger. Puts and single-key deletes that return no value take two bits each.
 pub const MAX_RETRY_RESPONSE_BYTES: usize = 8 * 1024;
-/// Maximum size of a response that is kept for retries while a voter's disk is nearly full, in
-/// bytes.
-pub const LOW_DISK_RETRY_RESPONSE_BYTES: usize = 1024;
 
 // Leases
 
@@ -82,11 +68,6 @@ pub const RECENT_CHANGES_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_POLL_SCAN: usize = 4096;
 /// Maximum number of range counts that one node caches.
 pub const MAX_CACHED_COUNTS: usize = 256;
-/// Maximum length of the key and end of a range whose count is cached, in bytes.
-pub const MAX_CACHED_RANGE_BYTES: usize = 4 * 1024;
-/// Maximum number of revisions, and of changes, over which a cached count is updated to another
-/// revision.
-pub const MAX_COUNT_STEPS: i64 = 4096;
 
 // Members, nodes and certificates
 
@@ -94,22 +75,10 @@ pub const MAX_COUNT_STEPS: i64 = 4096;
 pub const MAX_JOIN_TOKENS: usize = 1000;
 /// Maximum number of nodes with a certificate: members, clients and workers.
 pub const MAX_NODES: u64 = 100_000;
-/// Maximum number of expired records of nodes that one change removes.
-pub const MAX_EXPIRED_NODES_PER_CHANGE: usize = 64;
-/// By how much one change may advance the time at which records of nodes expire, in seconds. A
-/// member whose clock is ahead for a while can't remove the records of valid certificates.
-pub const MAX_EXPIRY_STEP: i64 = 24 * 3600;
 /// Maximum number of verified nodes that one change records.
 pub const MAX_VERIFIED_NODES_PER_CHANGE: usize = 256;
 /// Maximum number of secrets that one change seals again.
 pub const MAX_RESEALED_SECRETS_PER_CHANGE: usize = 256;
-/// Maximum size of a sealed secret, in bytes. The signing key of a root is the largest.
-pub const MAX_SEALED_BYTES: usize = 8 * 1024;
-/// The number of nodes and users that a purge can name.
-pub const MAX_PURGE_NAMES: usize = 1024;
-/// How long a new data key waits for members that have not stored it and are not needed for a
-/// quorum, in seconds.
-pub const DATA_KEY_STORE_TIMEOUT: u64 = 5;
 /// Time after which a new data key is replaced if no quorum has stored it, in seconds.
 pub const DATA_KEY_LOST_TIMEOUT: u64 = 15;
 /// Maximum length of the last error of a node, in bytes.
@@ -117,11 +86,6 @@ pub const MAX_NODE_ERROR_BYTES: usize = 512;
 /// Maximum number of former clusters, in a chain of restores, whose client and worker certificates
 /// are still accepted.
 pub const MAX_PREDECESSORS: usize = 16;
-/// Maximum number of roots that are trusted at the same time: the active root, and the roots that
-/// were introduced to replace it.
-pub const MAX_TRUSTED_ROOTS: usize = 4;
-/// Maximum number of remembered keys of revoked roots.
-pub const MAX_REVOKED_KEYS: usize = 64;
 /// Maximum length of a join token's secret, in bytes.
 pub const MAX_SECRET_BYTES: usize = 256;
 
@@ -131,10 +95,6 @@ pub const MAX_SECRET_BYTES: usize = 256;
 pub const MAX_USERS: u64 = 10_000;
 /// Maximum number of roles.
 pub const MAX_ROLES: u64 = 10_000;
-/// Maximum number of roles of one user.
-pub const MAX_USER_ROLES: usize = 256;
-/// Maximum number of permissions of one role.
-pub const MAX_ROLE_PERMISSIONS: usize = 1024;
 /// Maximum size of the keys in the permissions of one role, in bytes. Each request of its users reads
 /// them.
 pub const MAX_ROLE_BYTES: usize = 256 * 1024;
@@ -153,9 +113,6 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
 /// Maximum number of old versions that one compaction step removes between two batches of entries.
 pub const COMPACT_STEP_KEYS: usize = 1000;
-/// Size that each change counts in the history besides the replaced value and twice its key, in
-/// bytes.
-pub const HISTORY_CHANGE_BYTES: usize = 128;
 /// How long a revision that alone exceeds the history's size limit is kept, so that it can still be
 /// rolled back. It is compacted earlier if a voter runs short of disk space.
 pub const OVERSIZED_REVISION_AGE: std::time::Duration = std::time::Duration::from_secs(3600);
@@ -169,10 +126,6 @@ pub const MAX_CLIENT_POINTS: usize = 256;
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.
 pub const MAX_ALL_UNDO_POINTS: usize = 64;
-/// Limit on the old versions that all rollback points together may keep, as a multiple of the quota
-/// or of the largest state that any point may hold. Beyond this limit, the oldest points are
-/// removed.
-pub const POINT_BYTES_FACTOR: u64 = 2;
 /// They may always keep this many bytes.
 pub const MIN_POINT_BYTES: u64 = 64 * 1024 * 1024;
 /// How long a rollback point that a rollback has created is kept.
@@ -190,8 +143,6 @@ pub const MAX_SCHEDULE_SECONDS: u64 = 366 * 24 * 3600;
 pub const MAX_POINT_NAME_BYTES: usize = 128;
 /// Maximum length of the comment on a rollback point, in bytes.
 pub const MAX_POINT_COMMENT_BYTES: usize = 1024;
-/// Latest creation or expiry time of a rollback point, in milliseconds since 1970: the year 2500.
-pub const MAX_POINT_TIME: i64 = 16_725_225_600_000;
 /// Number of keys that one step of a rollback or a large delete processes. Each step is one log
 /// entry.
 ///
@@ -201,12 +152,6 @@ pub const APPLY_STEP_KEYS: usize = 1024;
 /// Size of the keys and values that one step of a large change processes, in bytes. A single larger
 /// key gets a step of its own. Changing this value also changes the meaning of the log.
 pub const APPLY_STEP_BYTES: usize = 4 * 1024 * 1024;
-/// Number of keys that a rollback restores in each step if it needs several. These steps are smaller
-/// than others, because requests are served between them. Changing this value also changes the
-/// meaning of the log.
-pub const RESTORE_STEP_KEYS: usize = 256;
-/// Maximum number of keys and folders in one page of the tree of keys.
-pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
 /// Maximum length of the reason for a change, in bytes.
@@ -226,15 +171,6 @@ pub const MAX_RAISED_REVISION: i64 = 1 << 62;
 /// memory for archivers, in bytes. An archiver that is further behind gets all these records
 /// instead.
 pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
-
-// The Raft log and its clock
-
-/// Number of applied records after which a member writes its batch to the store, even if more
-/// entries are waiting. Consecutive large deletes are therefore not held in memory together.
-pub const APPLY_BATCH_RECORDS: usize = 20_000;
-/// Size of the written or replaced keys and values after which a member writes its batch to the
-/// store, in bytes.
-pub const APPLY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 const _: () = {
     // Each nested transaction adds two levels, a list and an operation. The outer message adds a

@@ -23,7 +23,7 @@ use crate::history::compact::CompactionProgress;
 use crate::history::{compact, retention};
 use crate::job::record::{JobStatus, Work};
 use crate::lease::LeaseChange;
-use crate::limits::{APPLY_BATCH_BYTES, APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES};
+use crate::limits::DEFAULT_QUOTA_BYTES;
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{lease_key, member_key, meta};
@@ -31,6 +31,13 @@ use crate::{
     ApplyOutput, DiskShare, DiskUsage, Genesis, StateBatch, StateStore, StateView, Table, read,
     trust,
 };
+
+/// Number of applied records after which a member writes its batch to the store, even if more
+/// entries are waiting. Consecutive large deletes are therefore not held in memory together.
+const APPLY_BATCH_RECORDS: usize = 20_000;
+/// Size of the written or replaced keys and values after which a member writes its batch to the
+/// store, in bytes.
+const APPLY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 /// The state machine on top of its store.
 ///

@@ -79,8 +79,6 @@ pub const MAX_AUTH_NAME_BYTES: usize = 256;
 
 // Rollback points and compaction
 
-/// How long a new cluster keeps its history.
-pub const DEFAULT_HISTORY_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Smallest limit on the size of the history, in bytes.
 pub const MIN_HISTORY_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest limit on the size of the history while it follows the quota, in bytes.

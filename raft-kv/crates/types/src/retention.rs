@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use crate::error::Rejection;
-use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
+use crate::limits::{MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
 use crate::{setters, wire_enum, wire_report, wire_struct};
+
+/// How long a new cluster keeps its history.
+const DEFAULT_HISTORY_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The cluster's limits on its history. A revision is compacted once it exceeds any one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

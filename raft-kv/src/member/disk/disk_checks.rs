@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft_kv_types::log_limit::LogLimit;
 
-use crate::limits::DISK_CHECK_INTERVAL;
+use crate::internal_limits::DISK_CHECK_INTERVAL;
 use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::health::task_health::TaskError;

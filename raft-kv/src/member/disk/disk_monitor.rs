@@ -9,7 +9,7 @@ use raft_kv_types::error::Rejection;
 use rustix::fs::StatVfs;
 use tokio::sync::watch;
 
-use crate::limits::{DISK_RESERVE_BYTES, LOG_SEGMENT_BYTES, MIN_VOLUME_BYTES};
+use crate::internal_limits::{DISK_RESERVE_BYTES, LOG_SEGMENT_BYTES, MIN_VOLUME_BYTES};
 use crate::member::config::{FreeSpace, Tuning};
 
 /// A free inode counts as this many free bytes, so that a file system that runs out of inodes is

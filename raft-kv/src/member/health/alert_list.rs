@@ -15,7 +15,7 @@ use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Alert, AlertKind, AlertScope, NodeId};
 use tokio::sync::watch;
 
-use crate::limits::MAX_ALERT_TEXT_BYTES;
+use crate::internal_limits::MAX_ALERT_TEXT_BYTES;
 use crate::text::shortened;
 
 /// A problem that a check has found. It becomes an alert if it lasts for its cause's waiting time.

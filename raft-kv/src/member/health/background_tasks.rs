@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::task_health::{TaskError, TaskHealth};
-use crate::limits::{TASK_FAILURE_TIMEOUT, TASK_ROUND_TIMEOUT};
+use crate::internal_limits::{TASK_FAILURE_TIMEOUT, TASK_ROUND_TIMEOUT};
 use crate::threads::NodeRuntime;
 
 /// The pause after an error. It doubles up to [`MAX_PAUSE`].

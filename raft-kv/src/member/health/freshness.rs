@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::background_tasks::{NextRound, RoundResult};
-use crate::limits::{MAX_STREAM_LAG, MIN_STREAM_DURATION};
+use crate::internal_limits::{MAX_STREAM_LAG, MIN_STREAM_DURATION};
 use crate::threads::NodeRuntime;
 
 /// The number of checks within the allowed lag. A check can take most of that time before a read is
@@ -108,7 +108,7 @@ mod tests {
         block_on(async {
             tokio::time::pause();
             let (freshness, began) =
-                (Freshness::new(None, crate::limits::ELECTION_TIMEOUT), Instant::now());
+                (Freshness::new(None, crate::internal_limits::ELECTION_TIMEOUT), Instant::now());
             freshness.set_lagging(lags);
             tokio::time::timeout(Duration::from_secs(3600), freshness.lagging()).await.ok()?;
             Some(began.elapsed().as_secs())

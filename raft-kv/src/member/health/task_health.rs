@@ -9,8 +9,11 @@ use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use raft_kv_types::log_limit::LogLimit;
 
-use crate::limits::{MAX_TASK_ERROR_BYTES, TASK_FAILURE_TIMEOUT};
+use crate::internal_limits::TASK_FAILURE_TIMEOUT;
 use crate::text::shortened;
+
+/// Maximum length of the reported error of a background task, in bytes.
+const MAX_TASK_ERROR_BYTES: usize = 512;
 
 /// Why a round of a background task has failed.
 #[derive(Debug, thiserror::Error)]

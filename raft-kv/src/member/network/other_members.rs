@@ -7,7 +7,7 @@ use raft_kv_net::{Endpoint, MemberConnection, PeerNet};
 use raft_kv_types::NodeId;
 use raft_kv_types::error::Error;
 
-use crate::limits::MAX_MEMBERS_AND_REPLICAS;
+use crate::internal_limits::MAX_MEMBERS_AND_REPLICAS;
 
 /// The other members, as this member reaches them. Their recorded addresses may be outdated.
 pub(crate) struct OtherMembers {

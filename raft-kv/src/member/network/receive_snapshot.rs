@@ -13,7 +13,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::limits;
+use crate::internal_limits;
 use crate::member::context::MemberContext;
 use crate::threads::{IncomingSnapshot, PartialFiles};
 
@@ -169,7 +169,7 @@ fn damage_in(file: &Path) -> Option<Problem> {
     problems.into_iter().find(|problem| problem.severity >= Severity::Unseen)
 }
 
-/// Removes a partly received snapshot after [`limits::PARTIAL_SNAPSHOT_RETENTION`], unless another
+/// Removes a partly received snapshot after [`internal_limits::PARTIAL_SNAPSHOT_RETENTION`], unless another
 /// attempt has continued it.
 pub(crate) fn remove_partial_snapshot_later(
     incoming: &Arc<IncomingSnapshot>,
@@ -177,7 +177,7 @@ pub(crate) fn remove_partial_snapshot_later(
 ) -> impl Future<Output = ()> + use<> {
     let incoming = Arc::downgrade(incoming);
     async move {
-        tokio::time::sleep(limits::PARTIAL_SNAPSHOT_RETENTION).await;
+        tokio::time::sleep(internal_limits::PARTIAL_SNAPSHOT_RETENTION).await;
         if let Some(incoming) = incoming.upgrade() {
             incoming.forget(counter);
         }

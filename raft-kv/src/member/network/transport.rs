@@ -22,7 +22,7 @@ use raft_kv_types::{Index, KeyDigest, Member, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::other_members::OtherMembers;
-use crate::limits::DISTRUST_GRACE_PERIOD;
+use crate::internal_limits::DISTRUST_GRACE_PERIOD;
 use crate::member::context::MemberContext;
 use crate::threads::{NodeRuntime, PeerTransport};
 

@@ -21,9 +21,11 @@ use raft_kv_types::{
 use tracing::Level;
 
 use super::origin::RequestOrigin;
-use crate::limits::MAX_AUDIT_FIELD_BYTES;
 use crate::member::context::MemberContext;
 use crate::text::shortened;
+
+/// Maximum length of a field in the audit log, in bytes. The rest of a longer one is omitted.
+const MAX_AUDIT_FIELD_BYTES: usize = 512;
 
 /// The audit line for a request, if the request is logged. The line is written when this value is
 /// dropped, so a caller cannot avoid it by cancelling the request.

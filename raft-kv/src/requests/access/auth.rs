@@ -31,11 +31,14 @@ use super::origin::RequestOrigin;
 use super::reserved_keys;
 use super::token_uses::{TokenInUse, TokenUses};
 use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
-use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES};
 use crate::member::clock::now_millis;
 use crate::member::context::Consistency;
 use crate::member::context::MemberContext;
 
+/// Maximum bcrypt cost of a stored password hash. It limits the time of one password check.
+const MAX_BCRYPT_COST: u32 = 16;
+/// Maximum length of a password, in bytes; bcrypt ignores the rest.
+const MAX_PASSWORD_BYTES: usize = 72;
 /// The bcrypt cost of new hashes. Each increment doubles the time that a check takes.
 const BCRYPT_COST: u32 = 10;
 /// The hash of a password that nobody knows. Checking it makes a login take as long for an unknown

@@ -11,8 +11,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{DataKeyId, wire_struct};
 
-use crate::limits::MAX_TOKEN_BYTES;
-
+/// Maximum length of a token, in bytes.
+const MAX_TOKEN_BYTES: usize = 1024;
 /// Distinguishes these tokens from other kinds and from later versions.
 const PREFIX: &str = "raftkv1.";
 

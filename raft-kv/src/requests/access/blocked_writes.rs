@@ -11,9 +11,13 @@ use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 
 use super::origin::RequestOrigin;
-use crate::limits::{BLOCKED_WRITE_GRACE, OPEN_REQUEST_BYTES};
+use crate::internal_limits::OPEN_REQUEST_BYTES;
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
+
+/// How long a write may wait for a rollback or a large delete if the memory for such writes is used
+/// up.
+const BLOCKED_WRITE_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct BlockedWrites {
     budget: Arc<FairBudget<Option<NodeId>>>,

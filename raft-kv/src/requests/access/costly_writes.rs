@@ -16,7 +16,7 @@ use raft_kv_types::{DeleteRequest, Header, NodeId};
 
 use super::origin::RequestOrigin;
 use super::response_memory::ResponseMemory;
-use crate::limits::{
+use crate::internal_limits::{
     MAX_BRIEF_READ_KEYS, MAX_TXN_READ_KEYS, SMALL_RESPONSE_BYTES, VALUE_READ_BYTES,
 };
 use crate::member::context::MemberContext;
@@ -205,7 +205,7 @@ mod tests {
     use raft_kv_types::{DeleteRequest, IdempotencyKey, KeyRange, Txn, TxnOp};
 
     use super::*;
-    use crate::limits::{MAX_TXN_OPS, MAX_TXN_SKIPPED_KEYS};
+    use crate::internal_limits::{MAX_TXN_OPS, MAX_TXN_SKIPPED_KEYS};
     use crate::tests::support::{cluster, put};
 
     /// Every member would skip the deleted keys once for each range.

@@ -20,11 +20,22 @@ use raft_kv_net::{FailureLimit, FailureLimiter, FairQueue};
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
 
-use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_PASSWORD_CHECKS, MAX_WRONG_PASSWORDS, MAX_WRONG_PASSWORDS_PER_CLIENT,
-    WRONG_PASSWORD_DECAY, WRONG_PASSWORD_DECAY_PER_CLIENT,
-};
+use crate::internal_limits::MAX_AUTH_NAME_BYTES;
 use crate::threads::request_permit::RequestPermit;
+
+/// Maximum number of concurrent password checks; further logins wait. No matter how many logins one
+/// caller sends, another caller waits for only one of them.
+const MAX_PASSWORD_CHECKS: usize = 2;
+/// Maximum number of recent wrong passwords for one user from one client; further attempts of this
+/// client must wait. A client is a certificate at an address (for IPv6, in one /64 network).
+const MAX_WRONG_PASSWORDS_PER_CLIENT: u32 = 10;
+/// After each such interval, one wrong password of a client is forgotten.
+const WRONG_PASSWORD_DECAY_PER_CLIENT: Duration = Duration::from_secs(3);
+/// Maximum number of recent wrong passwords from all clients. Beyond it, clients with recent wrong
+/// passwords must wait.
+const MAX_WRONG_PASSWORDS: u32 = 200;
+/// After each such interval, one of the wrong passwords from all clients is forgotten.
+const WRONG_PASSWORD_DECAY: Duration = Duration::from_millis(100);
 
 /// A client, identified by its certificate and its address. Many users can share one client.
 type LoginClient = (Option<NodeId>, Option<IpAddr>);

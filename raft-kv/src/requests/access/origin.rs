@@ -11,7 +11,7 @@ use raft_kv_store::{Command, CommandResponse, Origin, StateResult, StateView};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Annotation, Caller, Header, KeyDigest, NodeId};
 
-use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_POINT_NAME_BYTES, MAX_TIMEOUT};
+use crate::internal_limits::{MAX_AUTH_NAME_BYTES, MAX_POINT_NAME_BYTES, MAX_TIMEOUT};
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::text::shortened;

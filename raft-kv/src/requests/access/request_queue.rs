@@ -11,8 +11,12 @@ use raft_kv_types::error::Error;
 use tokio::sync::Semaphore;
 
 use super::origin::RequestOrigin;
-use crate::limits::{MAX_LARGE_WRITE_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
+use crate::internal_limits::{SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
 use crate::member::memory::Memory;
+
+/// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can
+/// use half of it.
+const MAX_LARGE_WRITE_BYTES: usize = 16 * 1024 * 1024;
 
 type Share = BudgetShare<Option<NodeId>>;
 
@@ -84,7 +88,7 @@ mod tests {
     #[tokio::test]
     async fn a_burst_waits_in_order_and_delays_neither_small_requests_nor_others() {
         const LARGE: usize = 1024 * 1024;
-        let queue = RequestQueue::new(Memory(crate::limits::DEFAULT_MEMORY_BYTES));
+        let queue = RequestQueue::new(Memory(crate::internal_limits::DEFAULT_MEMORY_BYTES));
 
         let enter = async |node, content, is_patient| {
             let origin =

@@ -11,7 +11,7 @@ use raft_kv_store::Command;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, Txn, TxnOp, is_user_key};
 
-use crate::limits::ORCHESTRATION_PREFIX;
+use crate::internal_limits::ORCHESTRATION_PREFIX;
 
 /// Rejects a command that could write some of the reserved keys, or that grants a lease for a
 /// reserved key.

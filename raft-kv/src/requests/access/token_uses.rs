@@ -12,8 +12,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::auth_token::Claims;
-use crate::limits::MAX_TOKENS_PER_USER;
 use crate::member::clock::now_millis;
+
+/// Maximum number of tokens per user whose last use a member remembers, in addition to the tokens
+/// of open streams. For any other token, the TTL counts from the login.
+const MAX_TOKENS_PER_USER: usize = 10_000;
 
 /// The time of a token's last use, in milliseconds since 1970. Each [`TokenInUse`] has a clone.
 type LastUse = Arc<AtomicI64>;

@@ -8,7 +8,7 @@ use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::{Command, DiskLimit, StateResult, StateView, read};
 use raft_kv_types::{Caller, DiffRequest, HistoryRequest, PointChange, UndoRequest};
 
-use crate::limits::ROLLBACK_TIMEOUT;
+use crate::internal_limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
 use crate::member::context::Consistency;
 use crate::member::context::MemberContext;

@@ -13,7 +13,7 @@ use raft_kv_types::AlertKind;
 use raft_kv_types::PointChange;
 use raft_kv_types::error::Error;
 
-use crate::limits::MIN_POINT_BYTES;
+use crate::internal_limits::MIN_POINT_BYTES;
 use crate::member::context::MemberContext;
 use crate::member::health::alert_list::Finding;
 use crate::member::health::background_tasks::{NextRound, RoundResult};

@@ -16,15 +16,17 @@ use raft_kv_types::{
     Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision,
 };
 
-use crate::limits::{
-    MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
-};
+use crate::internal_limits::{MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES};
 use crate::member::context::Consistency;
 use crate::member::read_limiter::{read_large, read_state};
 use crate::requests::access::auth::read_authorized;
 use crate::requests::access::origin::RequestOrigin;
 use crate::requests::context::Service;
 use crate::threads::stages::StageInProgress;
+
+/// Number of keys in the first part of a streamed range. Later parts are adjusted to the size of
+/// the keys.
+const RANGE_FIRST_KEYS: usize = 10;
 
 /// One part of a streamed range.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

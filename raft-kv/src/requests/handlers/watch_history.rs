@@ -17,7 +17,7 @@ use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{NodeId, WatchRequest};
 use tokio::sync::oneshot;
 
-use crate::limits::WATCH_BATCH_BYTES;
+use crate::internal_limits::WATCH_BATCH_BYTES;
 use crate::threads::request_permit::RequestPermit;
 use crate::threads::{NodeRuntime, OnFound};
 

@@ -16,7 +16,7 @@ use raft_kv_types::{Caller, Event, Header, KeyRange, NodeId, Revision, WatchBatc
 use tokio::sync::watch;
 
 use super::watch_history::HistoryReader;
-use crate::limits;
+use crate::internal_limits;
 use crate::requests::access::origin::RequestOrigin;
 use crate::requests::context::Service;
 use crate::threads::WatchNotifier;
@@ -114,7 +114,7 @@ impl WatchSet {
 
         let member = &self.service.member;
         let KeyRange { key, end } = &request.range;
-        let amount = 1 + (key.len() + end.len()) / limits::WATCHER_KEY_BYTES;
+        let amount = 1 + (key.len() + end.len()) / internal_limits::WATCHER_KEY_BYTES;
         let shares = &member.runtime.watches().shares;
         let Some(share) = shares.try_take_as(self.node, amount, self.node.is_none()) else {
             let what = "watches that fit into the setting `memory` of this member";
@@ -369,7 +369,7 @@ impl WatchSet {
             let mut inner = self.service.member.runtime.watches().lock();
             self.before_batch =
                 inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
-            let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);
+            let poll = inner.hub.poll(watcher.id, internal_limits::WATCH_BATCH_BYTES);
             if let WatchPoll::Read(wanted) = poll {
                 let request = inner.hub.request(watcher.id).expect("it was just polled").clone();
                 drop(inner);

@@ -21,9 +21,9 @@ use clap::{ArgAction, Args, Subcommand};
 use raft_kv::Rejection;
 use raft_kv::config::check_name;
 use raft_kv::history::Retention;
-use raft_kv::limits::{
+use raft_kv::serving::limits::{
     ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_MEMORY_BYTES,
-    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_TIMEOUTS,
+    MIN_SNAPSHOT_RATE,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -33,6 +33,14 @@ use super::{
     parse_size,
 };
 use crate::installed::DEFAULT_DATA_DIR;
+
+/// Shortest and longest interval between two heartbeats of a worker.
+const WORKER_HEARTBEAT_INTERVALS: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(300));
+/// Shortest and longest time after which an unreachable worker is down, and after which the tasks
+/// of a worker that is down are given up.
+const WORKER_TIMEOUTS: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(365 * 24 * 3600));
 
 #[derive(Args, Debug)]
 #[command(after_help = SETTINGS_HELP)]

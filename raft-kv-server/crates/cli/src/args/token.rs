@@ -139,7 +139,7 @@ pub struct EnrollArgs {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use raft_kv::limits::JOIN_TOKEN_VALIDITY;
+    use raft_kv::serving::limits::JOIN_TOKEN_VALIDITY;
 
     use super::super::{Cli, Command};
     use super::*;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_kv::history::{
     KeyChange, Moment, NewPoint, RollbackPoint, RollbackResult, SecretRollback,
 };
-use raft_kv::limits::ROLLBACK_TIMEOUT;
+use raft_kv::serving::limits::ROLLBACK_TIMEOUT;
 use raft_kv::{Client, Error, KeyRange, Revision};
 
 use super::moment::revision_of;

@@ -10,7 +10,7 @@ use raft_kv::history::KeptCounts;
 use raft_kv::history::{
     DiffRequest, HistoryPage, HistoryRequest, Moment, SecretRollback, UndoRequest,
 };
-use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::serving::limits::ORCHESTRATION_PREFIX;
 use raft_kv::{KeyRange, Revision};
 
 use super::changes::{Authors, MAX_CHANGES, author, differences, summary};

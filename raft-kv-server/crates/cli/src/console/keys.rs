@@ -19,7 +19,7 @@ use crate::output::lease_text;
 use crate::output::state_keys::shown_value;
 use crate::output::text::size;
 use crate::terminal_text::escape_hidden;
-use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::serving::limits::ORCHESTRATION_PREFIX;
 
 /// The maximum number of requests that the console sends for one page of search results. Each
 /// request reads up to 100,000 keys.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv::history::{Attribution, HistoryRequest};
-use raft_kv::limits::{MAX_TASKS_COUNTED_ON_REQUEST, ORCHESTRATION_PREFIX};
 use raft_kv::orchestration::{
     Alert, AlertKind, FleetStatus, Object, ObjectBy, Orchestrator, Page, Replicas, SlotFailures,
     SystemClock, Task, TaskBy, Worker,
 };
+use raft_kv::serving::limits::{MAX_TASKS_COUNTED_ON_REQUEST, ORCHESTRATION_PREFIX};
 use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
 

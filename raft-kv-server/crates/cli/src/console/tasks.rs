@@ -6,10 +6,10 @@ use axum::response::Response;
 use maud::{Markup, html};
 use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
-use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::orchestration::{
     KnownController, Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState,
 };
+use raft_kv::serving::limits::ORCHESTRATION_PREFIX;
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::Uri;
 use http::uri::Scheme;
-use raft_kv::limits::{ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL};
+use raft_kv::serving::limits::{ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL};
 use raft_kv_server::listener::socket::{ListenAddr, ListenUrl};
 use serde_json::Value;
 

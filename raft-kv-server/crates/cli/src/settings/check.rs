@@ -9,7 +9,7 @@ use raft_kv::DataDirError;
 use raft_kv::certificates::{CustomRoot, MemberToken, is_locked, read_custom_root};
 use raft_kv::cluster::MemberKind;
 use raft_kv::config::{ExternalSigner, check_advertised, check_stored_name};
-use raft_kv::limits::MIN_DOWN_AFTER_HEARTBEATS;
+use raft_kv::serving::limits::MIN_DOWN_AFTER_HEARTBEATS;
 use raft_kv_server::listener::client_tls::ClientTlsFiles;
 
 use crate::args::{ListenArgs, Settings, SignerArgs};

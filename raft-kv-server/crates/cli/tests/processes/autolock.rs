@@ -375,7 +375,7 @@ fn offline_member_receives_rotated_keys() {
 fn key_rotation_survives_killed_members() {
     let (_dir, mut members) = cluster_of(3);
     let hash = hash_password("a password").unwrap();
-    let users = raft_kv::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 20;
+    let users = raft_kv::serving::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 20;
 
     with_client(&members[0].data_dir, None, async |client| {
         for number in 0..users {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 use raft_kv::certificates::UnlockKey;
-use raft_kv::limits::MIN_ARCHIVER_OVERDUE_TIME;
+use raft_kv::serving::limits::MIN_ARCHIVER_OVERDUE_TIME;
 
 use crate::archive::{archive, wait_for_event};
 use crate::process::{

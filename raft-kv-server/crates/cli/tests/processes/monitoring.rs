@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use raft_kv::certificates::credentials_of;
-use raft_kv::limits::MAX_PROBE_CONNECTIONS;
+use raft_kv::serving::limits::MAX_PROBE_CONNECTIONS;
 use rustls::ClientConfig;
 
 use crate::network::connections::accept_any_server;

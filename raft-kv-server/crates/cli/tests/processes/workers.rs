@@ -213,8 +213,12 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
 
     // The same key stays, unless the lease of the session ends.
     let session = async || {
-        let keys =
-            first.node.client().get_prefix(raft_kv::limits::ORCHESTRATION_PREFIX).await.unwrap();
+        let keys = first
+            .node
+            .client()
+            .get_prefix(raft_kv::serving::limits::ORCHESTRATION_PREFIX)
+            .await
+            .unwrap();
         keys.iter().find(|kv| kv.lease != 0).map(|kv| kv.create_revision)
     };
     let before = session().await.unwrap();

@@ -1,6 +1,6 @@
 //! Revisions that the store reads in parts.
 
-use raft_kv::limits::MAX_JSON_WATCH_MESSAGE_BYTES;
+use raft_kv::serving::limits::MAX_JSON_WATCH_MESSAGE_BYTES;
 use tokio_stream::Stream;
 use tonic::Streaming;
 

@@ -79,7 +79,7 @@ async fn streams_without_a_login_end_once_one_is_required() {
 
 #[tokio::test]
 async fn a_token_does_not_expire_while_its_stream_is_open() {
-    let ttl = raft_kv::limits::MIN_AUTH_TOKEN_TTL;
+    let ttl = raft_kv::serving::limits::MIN_AUTH_TOKEN_TTL;
     let member = TestMember::with_tuning(raft_kv::Tuning::default().auth_token_ttl(2 * ttl)).await;
     let idle = logged_in(&member).await;
     let token = member.kv.authenticate("root", "p").await.unwrap().1;

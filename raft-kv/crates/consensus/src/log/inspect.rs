@@ -14,8 +14,10 @@ use super::replay::{read_marker, replay};
 use super::segments::{MARKER, check_identity, segment_name};
 use super::{LogOptions, LogShared, RaftLog, path, sectors};
 use crate::files::Files;
-use crate::limits::RECOVERY_READ_BYTES;
 use crate::raft::{LogView, committed_entry};
+
+/// Size of the log entries that a recovery applies at once, in bytes.
+const RECOVERY_READ_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The content of a log, interpreted by the same rules as in [`RaftLog::open`].
 pub struct LogInspection<F: Files> {

@@ -40,6 +40,10 @@ pub use writer::{Durable, LogWriter};
 use crate::files::Files;
 use crate::limits;
 
+/// Number of emptied segment files of the Raft log that are kept for reuse. One flush of the state
+/// frees about as many.
+const LOG_SPARE_SEGMENTS: usize = 16;
+
 /// The sizes of the log's files and cache. Tests and the simulator use small values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogOptions {
@@ -56,7 +60,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         Self {
             segment_bytes: limits::LOG_SEGMENT_BYTES,
-            spare_segments: limits::LOG_SPARE_SEGMENTS,
+            spare_segments: LOG_SPARE_SEGMENTS,
             cache_bytes: limits::LOG_CACHE_BYTES,
         }
     }

@@ -46,6 +46,13 @@ use super::{
 };
 use crate::{limits, mutation};
 
+/// Maximum size of proposed but uncommitted entries, in bytes. Beyond it, clients are asked to
+/// wait.
+const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum number of linearizable reads that wait for Raft's confirmation; further ones are
+/// rejected.
+const MAX_PENDING_READS: usize = 4096;
+
 /// The writes that must be on disk before a message may be sent.
 #[derive(Clone, Copy)]
 enum Barrier {
@@ -152,7 +159,7 @@ impl<L: LogView> RaftCore<L> {
             skip_bcast_commit: false,
             batch_append: true,
             priority: 0,
-            max_uncommitted_size: limits::MAX_UNCOMMITTED_BYTES,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
             max_committed_size_per_ready: limits::MAX_COMMITTED_BYTES,
         };
 
@@ -707,7 +714,7 @@ impl<L: LogView> RaftCore<L> {
         // A new leader knows the commit index only once an entry of its own term is committed.
         let raft = &self.raw.raft;
         let knows_commit = raft.state == StateRole::Leader && raft.commit_to_current_term();
-        if !knows_commit || self.reads.len() >= limits::MAX_PENDING_READS {
+        if !knows_commit || self.reads.len() >= MAX_PENDING_READS {
             out.rejected_reads.push(context);
             return;
         }

@@ -10,9 +10,10 @@ use std::collections::VecDeque;
 
 use raft_kv_types::{Entry, Index};
 
-use crate::limits::{
-    MAX_APPEND_BYTES, MAX_CATCH_UP_APPENDS, MAX_INFLIGHT_APPENDS, MAX_NEAR_FOLLOWER_BYTES,
-};
+use crate::limits::{MAX_APPEND_BYTES, MAX_CATCH_UP_APPENDS, MAX_INFLIGHT_APPENDS};
+
+/// The replication lag beyond which a follower counts as catching up, in bytes.
+const MAX_NEAR_FOLLOWER_BYTES: usize = 8 * 1024 * 1024;
 
 /// The sizes of the newest entries of the log.
 #[derive(Debug)]

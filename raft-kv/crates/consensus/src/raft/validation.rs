@@ -11,10 +11,10 @@ use raft_kv_types::{ConfState, Index, NodeId, Term};
 
 use super::adapter::{conf_from_raft, entry_from_raft, is_in};
 use super::conf_change;
-use crate::limits::{
-    MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER,
-};
+use crate::limits::{MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_RAFT_NUMBER};
 
+/// Maximum length of the context in a heartbeat, in bytes.
+const MAX_PEER_CONTEXT_BYTES: usize = 64;
 /// The context of a request for pre-votes whose sender was told that the leader's process has
 /// exited.
 pub(super) const LEADER_EXITED: &[u8] = b"leader gone";

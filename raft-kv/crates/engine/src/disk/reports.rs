@@ -8,8 +8,10 @@ use raft_kv_store::{Command, DiskLimit, DiskPressure, DiskShare, RetentionChange
 use raft_kv_types::{AlarmKind, AlarmRequest, ConfState, Index, NodeId};
 
 use super::measurement::{DiskReport, DiskSpace};
-use crate::limits::{DISK_REPORT_LIFETIME, LASTING_DISK_SHORTAGE};
+use crate::limits::LASTING_DISK_SHORTAGE;
 
+/// A member's free space no longer counts if the member has not reported it for this long.
+const DISK_REPORT_LIFETIME: Duration = Duration::from_secs(3);
 /// Commands that have had no effect are proposed again after this time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

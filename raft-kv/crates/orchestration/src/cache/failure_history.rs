@@ -4,13 +4,17 @@
 //! would not be enough: the retries would alternate between two such workers.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
-use crate::limits::{FAILURE_MEMORY, MAX_REMEMBERED_FAILURES};
 use crate::types::Task;
+
+/// For this long after a task has failed, retries of its slot avoid the same worker.
+const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
+/// Maximum number of task failures that a cache remembers for the placement of retries.
+const MAX_REMEMBERED_FAILURES: usize = 10_000;
 
 /// The time of the last failure for each service, slot and worker.
 #[derive(Clone, Debug, Default)]

@@ -9,9 +9,12 @@ use futures_util::{FutureExt, StreamExt};
 use raft_kv_types::Revision;
 use raft_kv_types::backoff::Backoff;
 
-use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
+use crate::limits::MAX_RECONCILE_PAUSE;
 use crate::store::Clock;
 
+/// Initial backoff before a controller retries a key that has failed. It doubles with each further
+/// failure.
+const FIRST_RECONCILE_PAUSE: Duration = Duration::from_millis(100);
 /// How much longer a key collects task changes for each key that is already collecting.
 const COLLECTING_PER_KEY: Duration = Duration::from_millis(4);
 

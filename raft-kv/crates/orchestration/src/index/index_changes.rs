@@ -13,7 +13,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::Orchestrator;
 use crate::index::{Index, IndexState, KindIndexes, StoredIndex, parsed};
-use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS, MAX_PAGE_BYTES};
+use crate::limits::{MAX_ORCHESTRATION_ATTEMPTS, MAX_PAGE_BYTES};
 use crate::listing::page;
 use crate::records::layout;
 use crate::records::object_records;
@@ -22,6 +22,8 @@ use crate::store::{Clock, KeyValueStore};
 use crate::transaction::commit_state::OnUnknown;
 use crate::transaction::txn_builder::TxnBuilder;
 
+/// Maximum number of indexes of a kind.
+const MAX_INDEXES: usize = 16;
 /// One transaction ends with this many objects, or with the one that reaches this many entries or
 /// [`MAX_PAGE_BYTES`].
 const STEP_OBJECTS: usize = 64;

@@ -15,7 +15,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{KeyValue, readable, wire_enum, wire_struct};
 
-use crate::limits::{MAX_INDEX_ENTRIES, MAX_ORCHESTRATION_NAME_BYTES};
+use crate::limits::MAX_ORCHESTRATION_NAME_BYTES;
 use crate::records::layout;
 use crate::rules;
 use crate::spec::json::{Json, as_float};
@@ -23,6 +23,8 @@ use crate::store::KeyValueStore;
 use crate::transaction::txn_builder::TxnBuilder;
 use crate::types::{Object, ObjectKey};
 
+/// Maximum number of values that an object has in all indexes together.
+const MAX_INDEX_ENTRIES: usize = 64;
 /// The name of [`Index::replicas`].
 pub(crate) const REPLICAS_INDEX: &str = "replicas";
 

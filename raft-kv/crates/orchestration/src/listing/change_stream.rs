@@ -11,7 +11,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Event, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 
 use super::page::Page;
-use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, MAX_PAGE_BYTES, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::limits::{MAX_PAGE_BYTES, ORCHESTRATION_WATCH_RETRY_PAUSE};
 use crate::listing::page;
 use crate::orchestrator::Orchestrator;
 use crate::records::layout;
@@ -20,6 +20,9 @@ use crate::records::stored::{node_of, object_of, task_of};
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::types::{Object, ObjectKey, Task, Worker};
 use crate::{ObjectBy, TaskBy};
+
+/// Maximum number of existing objects or tasks in one step of the initial listing of a watch.
+const MAX_OBJECTS_PER_WATCH_STEP: usize = 200;
 
 /// One step of the stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

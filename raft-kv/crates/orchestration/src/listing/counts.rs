@@ -11,13 +11,15 @@ use raft_kv_types::{KeyRange, NodeId, RangeRequest, Revision, wire_report};
 
 use super::page::Scan;
 use crate::index::REPLICAS_INDEX;
-use crate::limits::MAX_COUNTED_KINDS;
 use crate::listing::page;
 use crate::orchestrator::Orchestrator;
 use crate::records::layout;
 use crate::records::stored::{node_of, task_of};
 use crate::store::{Clock, KeyValueStore};
 use crate::types::{Task, TaskState, WorkerState};
+
+/// Maximum number of object kinds that are counted.
+const MAX_COUNTED_KINDS: usize = 64;
 
 /// The result of [`Orchestrator::counts`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

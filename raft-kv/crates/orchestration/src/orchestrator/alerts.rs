@@ -14,10 +14,14 @@ use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnO
 
 use crate::Fence;
 use crate::leadership::fence;
-use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
+use crate::limits::MAX_ALERT_TEXT_BYTES;
 use crate::records::layout;
 use crate::store::{Clock, KeyValueStore};
 
+/// Maximum number of stored alerts.
+const MAX_ALERTS: usize = 256;
+/// Maximum length of an alert's subject, in bytes.
+const MAX_SUBJECT_BYTES: usize = 256;
 /// Maximum number of attempts if other writers interfere.
 const MAX_ATTEMPTS: usize = 8;
 

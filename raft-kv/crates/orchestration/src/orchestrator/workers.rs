@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 
-use crate::limits::{MAX_NODE_TASK_SCAN, MAX_ORCHESTRATION_READ_KEYS};
+use crate::limits::MAX_ORCHESTRATION_READ_KEYS;
 use crate::listing::page;
 use crate::listing::page::{ListPage, Page};
 use crate::orchestrator::Orchestrator;
@@ -18,6 +18,8 @@ use crate::transaction::commit_state::OnUnknown;
 use crate::transaction::txn_builder::TxnBuilder;
 use crate::types::{Departure, Labels, Worker, WorkerDescription, WorkerState};
 
+/// Maximum number of tasks of a node that are examined before the node's record is removed.
+const MAX_NODE_TASK_SCAN: usize = 4096;
 /// Maximum number of workers whose state one transaction changes. It reads two keys of each.
 pub(crate) const MAX_STATE_CHANGES: usize = MAX_ORCHESTRATION_READ_KEYS / 2;
 

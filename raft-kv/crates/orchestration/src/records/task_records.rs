@@ -8,13 +8,16 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{NodeId, wire_struct};
 
 use super::stored::{task_bytes, task_of};
-use crate::limits::{MAX_SLOT_SCAN, MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
+use crate::limits::{MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
 use crate::records::layout;
 use crate::records::stored;
 use crate::rules;
 use crate::store::{Clock, KeyValueStore};
 use crate::transaction::txn_builder::{CHANGED, ReadConsistency, TxnBuilder, read_keys};
 use crate::types::{ObjectKey, SlotFailures, Task, TaskState, TaskStatus};
+
+/// Maximum number of tasks of a slot that are searched for finished ones.
+const MAX_SLOT_SCAN: usize = 256;
 
 /// Generates an unpredictable ID of [`TASK_ID_LEN`] lowercase letters and digits.
 pub fn draw_id<C: Clock>(clock: &C) -> String {

@@ -20,7 +20,6 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Event, EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::types::SessionSettings;
-use crate::limits::MIN_OUTAGE_WORKERS;
 use crate::orchestrator::workers::MAX_STATE_CHANGES;
 use crate::records::layout;
 use crate::records::stored::node_of;
@@ -28,6 +27,9 @@ use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::types::{Departure, Task, TaskState, TaskStatus, Worker, WorkerState};
 use crate::{Orchestrator, Page, TaskBy};
 
+/// Minimum number of unreachable workers that indicates a network outage. They must also make up
+/// more than half of the workers that are not down. During an outage, no worker is declared down.
+const MIN_OUTAGE_WORKERS: usize = 3;
 /// Maximum number of tasks in one read.
 const TASKS_PER_PAGE: usize = 500;
 /// For this many session timeouts, a new monitor gives up no tasks. The stored time at which a

@@ -11,7 +11,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_kv_types::{NodeId, wire_struct};
 
-use crate::limits::DUPLICATE_ALERT_INTERVAL;
+/// While a second process keeps using a worker's certificate, the alert about it is raised again at
+/// this interval.
+const DUPLICATE_ALERT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The process that a session belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]

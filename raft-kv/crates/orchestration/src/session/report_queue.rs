@@ -9,17 +9,20 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::Error;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL};
+use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN};
 use crate::orchestrator::tasks::NodeReport;
 use crate::store::{Clock, KeyValueStore};
 use crate::{Orchestrator, Reported, TaskReport, rules};
+
+/// Minimum interval between two transactions with which a member writes the reports of its workers.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
 
 type ReportResults = Result<Vec<Reported>, Error>;
 

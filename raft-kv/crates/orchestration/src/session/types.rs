@@ -6,10 +6,15 @@ use bytes::Bytes;
 use raft_kv_types::{KeyDigest, NodeId, setters};
 
 use crate::limits::{
-    DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MAX_HEARTBEAT_SLOWDOWN, MAX_SMALL_FLEET_WORKERS,
-    MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
+    DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MIN_DOWN_AFTER_HEARTBEATS, MISSED_HEARTBEATS,
 };
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState, WorkerDescription};
+
+/// With more workers than this, the heartbeat interval and the time to down double, and again with
+/// twice as many.
+const MAX_SMALL_FLEET_WORKERS: u64 = 1000;
+/// Maximum factor by which the heartbeat interval and the time to down can grow.
+const MAX_HEARTBEAT_SLOWDOWN: u32 = 4;
 
 /// A worker's request for a session.
 #[derive(Clone, Debug)]

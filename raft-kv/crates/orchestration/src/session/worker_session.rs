@@ -15,10 +15,13 @@ use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenOwner, TokenSealer};
 use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
-use crate::limits::{LOST_NOTICE_HEARTBEATS, MAX_STATUSES_PER_REPORT};
+use crate::limits::MAX_STATUSES_PER_REPORT;
 use crate::store::{Clock, KeyValueStore};
 use crate::{Reported, TaskReport, WorkerDescription, rules};
 
+/// A worker considers its session lost this many heartbeat intervals before it can be declared
+/// down.
+const LOST_NOTICE_HEARTBEATS: u32 = 2;
 /// The cost that the [`WriteLimiter`](super::write_limiter::WriteLimiter) charges for a task's
 /// stored status, in addition to its texts.
 const STATUS_COST: usize = 128;

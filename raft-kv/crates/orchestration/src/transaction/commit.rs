@@ -10,10 +10,14 @@ use raft_kv_types::{Header, IdempotencyKey, Revision, Txn, TxnResponse};
 use super::commit_state::OnUnknown;
 use super::txn_builder::TxnBuilder;
 use crate::controller::controller_writes::Effects;
-use crate::limits::{MAX_CONFLICT_PAUSE, MAX_ORCHESTRATION_ATTEMPTS, UNKNOWN_OUTCOME_TIMEOUT};
+use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
 use crate::store::{Clock, KeyValueStore};
 use crate::{Fence, Orchestrator, Transaction, mutation};
 
+/// Longest pause before a change that conflicts with concurrent changes is attempted again.
+const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(200);
+/// How long a transaction with an unknown outcome is sent again to learn the outcome.
+const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a request with an unknown outcome is sent again.
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
 /// Number of attempts that follow each other without a pause.

@@ -22,13 +22,15 @@ use crate::job::record::Job;
 use crate::kv::txn;
 use crate::kv::versions::version_at;
 use crate::limits::{
-    CHANGE_OVERHEAD_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
-    SKIPPED_KEYS_PER_READ,
+    CHANGE_OVERHEAD_BYTES, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{Pairs, StateView, Table};
 use crate::{kv, lease};
 
+/// Maximum number of previously deleted keys that any other delete, or the expiry or revocation of
+/// a lease, may skip.
+const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
 /// The number of values that a transaction can read without a check.
 const FEW_VALUES: usize = 16;
 

@@ -17,10 +17,14 @@ use super::batch::ApplyBatch;
 use super::error::ApplyError;
 use super::packed_response::PackedResponse;
 use crate::command::{Command, CommandResponse};
-use crate::limits::{LOW_DISK_RETRY_RESPONSE_BYTES, MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
+use crate::limits::{MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
 use crate::quota::alarm;
 use crate::tables::format::{damaged, load, meta, tagged};
 use crate::tables::{StateView, Table};
+
+/// Maximum size of a response that is kept for retries while a voter's disk is nearly full, in
+/// bytes.
+const LOW_DISK_RETRY_RESPONSE_BYTES: usize = 1024;
 
 /// The revision right after a request, and the response.
 pub type StoredResult = (Revision, Result<CommandResponse, Rejection>);

@@ -12,9 +12,13 @@ use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
     CHANGE_OVERHEAD_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RESPONSE_BYTES,
-    MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
+    MAX_TXN_READ_KEYS, VALUE_READ_BYTES,
 };
 use crate::tables::StateView;
+
+/// Amount that a range in a transaction is charged for each key that the same transaction has
+/// already deleted, in bytes. The range has to skip these keys one by one.
+const SKIPPED_KEY_BYTES: usize = 32;
 
 /// The remaining limits of one request, in bytes unless noted otherwise.
 #[derive(Debug)]

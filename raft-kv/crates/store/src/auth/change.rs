@@ -18,11 +18,16 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES,
-    MAX_USER_PERMISSION_BYTES, MAX_USER_ROLES, MAX_USERS, PERMISSION_BYTES,
+    MAX_AUTH_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_PERMISSION_BYTES,
+    MAX_USERS, PERMISSION_BYTES,
 };
 use crate::tables::Table;
 use crate::trust::check_key;
+
+/// Maximum number of roles of one user.
+const MAX_USER_ROLES: usize = 256;
+/// Maximum number of permissions of one role.
+const MAX_ROLE_PERMISSIONS: usize = 1024;
 
 /// Whether the change had an effect.
 type ChangeResult = Result<bool, ApplyError>;

@@ -18,7 +18,10 @@ use raft_kv_types::{
 };
 
 use crate::history::retention_record::DiskShare;
-use crate::limits::TXN_OP_OVERHEAD_BYTES;
+
+/// Bytes that each comparison and operation adds to the size of a writing transaction, besides its
+/// encoded length. A decoded operation occupies much more memory than an encoded one.
+const TXN_OP_OVERHEAD_BYTES: usize = 96;
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
 /// stored on disk and sent over the network, so their meaning must never change.

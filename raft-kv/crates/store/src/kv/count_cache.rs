@@ -11,10 +11,15 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
 
-use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
+use crate::limits::MAX_CACHED_COUNTS;
 use crate::tables::format::{log_key, logged_changes};
 use crate::tables::{StateView, Table};
 
+/// Maximum length of the key and end of a range whose count is cached, in bytes.
+const MAX_CACHED_RANGE_BYTES: usize = 4 * 1024;
+/// Maximum number of revisions, and of changes, over which a cached count is updated to another
+/// revision.
+const MAX_COUNT_STEPS: i64 = 4096;
 /// A range with fewer keys and fewer tombstones than this is not cached, because scanning it is
 /// just as fast.
 const MIN_CACHED_KEYS: i64 = 64;

@@ -14,11 +14,13 @@ use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
 use super::versions::{self, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::{MAX_FENCE_LEAD, MAX_FENCES, ORCHESTRATION_PREFIX};
+use crate::limits::{MAX_FENCES, ORCHESTRATION_PREFIX};
 use crate::mutation;
 use crate::tables::format::{VersionRecord, decode};
 use crate::tables::{StateView, Table};
 
+/// Maximum by which the term of a fence can exceed the revision and the term of Raft.
+const MAX_FENCE_LEAD: u64 = 1_000_000_000;
 /// The key of the store's own fence, which is also the prefix of all other fence keys.
 const STORE_FENCE: &[u8] = b"_rk/f";
 

@@ -7,9 +7,11 @@ use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest};
 use super::versions::versions;
 use crate::apply::error::ApplyError;
 use crate::command::field_limits::key_len;
-use crate::limits::{MAX_COUNTED_FOLDER_KEYS, MAX_TREE_ENTRIES};
+use crate::limits::MAX_COUNTED_FOLDER_KEYS;
 use crate::tables::StateView;
 
+/// Maximum number of keys and folders in one page of the tree of keys.
+const MAX_TREE_ENTRIES: usize = 100;
 /// The maximum number of keys that one page reads.
 const MAX_READ_KEYS: u64 = MAX_TREE_ENTRIES as u64 * MAX_COUNTED_FOLDER_KEYS;
 

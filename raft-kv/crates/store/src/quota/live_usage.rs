@@ -10,9 +10,12 @@ use raft_kv_types::{KeyRange, Usage, wire_struct};
 use crate::disk_size::disk_size;
 use crate::job::record::UsageChange;
 use crate::kv::versions::versions;
-use crate::limits::HISTORY_CHANGE_BYTES;
 use crate::tables::format::{VersionRecord, damaged, load_meta, meta};
 use crate::tables::{StateView, Table};
+
+/// Size that each change counts in the history besides the replaced value and twice its key, in
+/// bytes.
+const HISTORY_CHANGE_BYTES: usize = 128;
 
 /// The size of the live keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -19,13 +19,15 @@ use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_
 use super::tokens;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, split_rejection};
-use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_EARLIER_CERTIFICATES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP,
-    MAX_NAME_BYTES, MAX_NODES,
-};
+use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_EARLIER_CERTIFICATES, MAX_NAME_BYTES, MAX_NODES};
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
 
+/// Maximum number of expired records of nodes that one change removes.
+const MAX_EXPIRED_NODES_PER_CHANGE: usize = 64;
+/// By how much one change may advance the time at which records of nodes expire, in seconds. A
+/// member whose clock is ahead for a while can't remove the records of valid certificates.
+const MAX_EXPIRY_STEP: i64 = 24 * 3600;
 /// The key of the node count, which avoids counting the nodes each time.
 const COUNT: &[u8] = b"nodes";
 /// The key of the time at which records were last removed because they had expired.

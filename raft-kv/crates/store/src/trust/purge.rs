@@ -25,10 +25,12 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::key_history::{Revisions, revision_at};
 use crate::kv::versions::versions;
-use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_PURGE_NAMES};
+use crate::limits::MAX_AUTH_NAME_BYTES;
 use crate::tables::{StateView, Table};
 use crate::{auth, members};
 
+/// The number of nodes and users that a purge can name.
+const MAX_PURGE_NAMES: usize = 1024;
 /// The maximum number of tasks that a report lists.
 const MAX_LISTED: u64 = 10_000;
 

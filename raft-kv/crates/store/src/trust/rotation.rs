@@ -27,13 +27,15 @@ use super::nodes;
 use super::records::{node, put_trusted, token_key, tokens, trusted};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::{
-    MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS,
-    MAX_TRUSTED_ROOTS,
-};
+use crate::limits::{MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS};
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{StateView, Table};
 
+/// Maximum number of roots that are trusted at the same time: the active root, and the roots that
+/// were introduced to replace it.
+const MAX_TRUSTED_ROOTS: usize = 4;
+/// Maximum number of remembered keys of revoked roots.
+const MAX_REVOKED_KEYS: usize = 64;
 /// How long a certificate of a replaced root can still be valid, in seconds. Cross-signed
 /// certificates are never issued for longer.
 const MAX_REMAINING_VALIDITY: i64 = 366 * 24 * 3600;

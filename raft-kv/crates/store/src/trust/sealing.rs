@@ -16,14 +16,16 @@ use raft_kv_types::{
 use super::records::{token, token_key, tokens, trusted, trusted_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::{
-    DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE,
-    MAX_SEALED_BYTES,
-};
+use crate::limits::{DATA_KEY_LOST_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE};
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members};
 
+/// Maximum size of a sealed secret, in bytes. The signing key of a root is the largest.
+const MAX_SEALED_BYTES: usize = 8 * 1024;
+/// How long a new data key waits for members that have not stored it and are not needed for a
+/// quorum, in seconds.
+const DATA_KEY_STORE_TIMEOUT: u64 = 5;
 /// The key of the record with the numbers of the data keys.
 pub const SEALING: &[u8] = b"sealing";
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raft_kv::Config;
 use raft_kv::backups::{BackupKey, Location, RestorePlan};
-use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::serving::limits::ORCHESTRATION_PREFIX;
 use raft_kv_migration::{
     ClusterFromEtcd, EtcdSnapshot, EtcdSummary, ExportSummary, export_backup, restore_etcd_snapshot,
 };

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use raft_kv::certificates::{Identity, IssuedFor, NodeKey};
-use raft_kv::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES, MIN_RENEWAL_INTERVAL};
+use raft_kv::serving::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES, MIN_RENEWAL_INTERVAL};
 use raft_kv::{Client, ClusterId, Error, NotDone, Role};
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult};
 use raft_kv_net::MemberConnection;

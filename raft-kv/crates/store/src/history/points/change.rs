@@ -12,9 +12,12 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::command::field_limits::{key_len, text};
 use crate::limits::{
-    MAX_POINT_COMMENT_BYTES, MAX_POINT_NAME_BYTES, MAX_POINT_TIME, MAX_SCHEDULE_KEEP,
-    MAX_SCHEDULE_SECONDS, MIN_SCHEDULE_SECONDS,
+    MAX_POINT_COMMENT_BYTES, MAX_POINT_NAME_BYTES, MAX_SCHEDULE_KEEP, MAX_SCHEDULE_SECONDS,
+    MIN_SCHEDULE_SECONDS,
 };
+
+/// Latest creation or expiry time of a rollback point, in milliseconds since 1970: the year 2500.
+const MAX_POINT_TIME: i64 = 16_725_225_600_000;
 
 /// Executes a change, or starts a [job](crate::job) for it.
 pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {

@@ -28,8 +28,13 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::history::relist::{is_kubernetes_key, note_reverted};
 use crate::job::record::{Rollback, RollbackPlan, StagedRevision, Work};
-use crate::limits::{APPLY_STEP_BYTES, RESTORE_STEP_KEYS, UNDO_POINT_LIFETIME};
+use crate::limits::{APPLY_STEP_BYTES, UNDO_POINT_LIFETIME};
 use crate::{mutation, quota, trust};
+
+/// Number of keys that a rollback restores in each step if it needs several. These steps are smaller
+/// than others, because requests are served between them. Changing this value also changes the
+/// meaning of the log.
+const RESTORE_STEP_KEYS: usize = 256;
 
 /// Checks a rollback, and starts its job.
 pub(super) fn start(

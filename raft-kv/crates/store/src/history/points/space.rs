@@ -8,10 +8,15 @@ use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
 
 use super::records::{pinned, pins};
-use crate::limits::{COMPACT_STEP_KEYS, DEFAULT_QUOTA_BYTES, MIN_POINT_BYTES, POINT_BYTES_FACTOR};
+use crate::limits::{COMPACT_STEP_KEYS, DEFAULT_QUOTA_BYTES, MIN_POINT_BYTES};
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{SupersededVersion, decode, load_meta, meta, split_past, unescape};
 use crate::tables::{StateView, Table};
+
+/// Limit on the old versions that all rollback points together may keep, as a multiple of the quota
+/// or of the largest state that any point may hold. Beyond this limit, the oldest points are
+/// removed.
+const POINT_BYTES_FACTOR: u64 = 2;
 
 /// The figures on space that are known without a scan. All sizes are bytes of keys and values, as
 /// for the quota.

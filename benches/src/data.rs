@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_store::{Command, EntryData, Genesis, Proposal};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Entry,
     EntryKind, Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId,

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_pki::ext::ClusterTokenExt;
 use raft_kv_pki::{ClusterToken, JoinToken};
 use raft_kv_store::{
     Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate,

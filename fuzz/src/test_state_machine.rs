@@ -3,6 +3,7 @@
 use raft_kv_store::{
     Command, EntryData, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine,
 };
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, MemberRecord,
     NodeId, RequestId, RevisionEvents, Role, RootDigest,

@@ -415,6 +415,8 @@ pub mod unix_time {
 /// public API, and can change in any release. This module exists only with the feature `serving`.
 #[cfg(any(test, feature = "serving"))]
 pub mod serving {
+    pub use raft_kv_consensus::ext::ProblemExt;
+    pub use raft_kv_formats::ext::NodeConfigExt;
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, LiveTrust, MemoryPool,
         ResponseQueue, Turn, log_panic, run_handshake, source_of, with_reservation,
@@ -431,6 +433,13 @@ pub mod serving {
     pub use raft_kv_store::check_room;
     pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::advice::Advice;
+    pub use raft_kv_types::ext::CertifiedNodeExt;
+    pub use raft_kv_types::ext::ErrorExt;
+    pub use raft_kv_types::ext::KeyValueExt;
+    pub use raft_kv_types::ext::NotDoneExt;
+    pub use raft_kv_types::ext::RangeRequestExt;
+    pub use raft_kv_types::ext::SecretRollbackExt;
+    pub use raft_kv_types::ext::StorageFailureExt;
     pub use raft_kv_types::log_limit::LogLimit;
     pub use raft_kv_types::{CaResponse, EnrollRequest, KeyCollector, KeyValueRef, ReadmitRequest};
 

@@ -78,6 +78,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use fleet_status::{FleetStatus, KnownController};
 use raft_kv_formats::messages::call;
+use raft_kv_orchestration::ext::ControllerExt;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, CLAIM_LABEL, Cache, CachedState, Change, ChangeStep,
     ChangeStream, Changed, ChangedItem, Claim, Clock, Controller, ControllerStatus, Departure,
@@ -138,7 +139,7 @@ impl Node {
     /// members. The controller's failures are reported as alerts and metrics.
     pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
         let controller = Controller::new(name, self.orchestrator(), self.leadership());
-        self.service().member.orchestration.add_controller(Box::new(controller.observer()));
+        self.service().member.orchestration.add_controller(controller.observer());
         controller
     }
 }

@@ -10,6 +10,7 @@
 
 use raft_kv::kv::{CompareOp, CompareTarget, SortOrder, SortTarget};
 use raft_kv::limits::MAX_TXN_OPS;
+use raft_kv::serving::KeyValueExt;
 use raft_kv::{
     Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue,
     PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Txn, TxnOp, TxnOpResponse,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raft_kv::kv::{RangeChunk, SortOrder, SortTarget};
-use raft_kv::serving::KeyCollector;
 use raft_kv::serving::limits::UNCOUNTED_RESPONSE_BYTES;
+use raft_kv::serving::{KeyCollector, RangeRequestExt};
 use raft_kv::{
     Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
 };

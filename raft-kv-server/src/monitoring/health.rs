@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
 use raft_kv::quota::AlarmKind;
-use raft_kv::serving::LogLimit;
+use raft_kv::serving::{ErrorExt, LogLimit};
 use raft_kv::{Error, NotDone, RangeRequest};
 use serde::Serialize;
 

@@ -143,6 +143,7 @@ fn expiring_ca(status: &CaStatus) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::ext::CertifiedNodeExt;
     use raft_kv_types::time::from_seconds;
     use raft_kv_types::{EarlierCertificate, NodeId, Role, RootDigest};
 

@@ -153,6 +153,7 @@ impl ArchiverReporter {
 #[cfg(test)]
 mod tests {
     use raft_kv_types::BackupStatus;
+    use raft_kv_types::ext::BackupStatusExt;
     use raft_kv_types::time::from_millis;
 
     use super::*;

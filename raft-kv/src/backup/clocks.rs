@@ -7,6 +7,7 @@ use std::time::Duration;
 use raft_kv_types::Revision;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::incremental::time_text;
 

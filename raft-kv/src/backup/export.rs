@@ -15,6 +15,7 @@ use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{EventKind, KeyFamily, KeyValue, Revision, is_user_key, wire_struct};
 use serde::Serialize;
 

@@ -10,12 +10,14 @@ use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_formats::backup::{BackupReader, FormatError};
+use raft_kv_formats::ext::BackupInfoExt;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     Attribution, RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum,

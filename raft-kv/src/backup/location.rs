@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 
 #[cfg(feature = "cloud-storage")]
 use super::object::ObjectLocation;

@@ -14,6 +14,7 @@ use raft_kv_net::PacedFile;
 use raft_kv_pki::BackupKey;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::location::{BackupStream, Location, sync_parent};
 #[cfg(feature = "cloud-storage")]

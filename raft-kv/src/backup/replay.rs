@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use raft_kv_formats::backup::FormatError;
+use raft_kv_formats::ext::BackupInfoExt;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_pki::BackupKey;
 use raft_kv_rocks::state::StateDb;

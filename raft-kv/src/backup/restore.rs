@@ -14,6 +14,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use raft_kv_formats::backup::FormatError;
+use raft_kv_pki::ext::UnlockKeyExt;
 use raft_kv_pki::{
     BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
 };
@@ -23,6 +24,7 @@ use raft_kv_store::archive::{LaterRevocation, Records};
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId,

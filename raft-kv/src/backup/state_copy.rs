@@ -18,6 +18,7 @@ use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{ClusterId, NodeId, SealingKeys};
 use tokio::runtime::Handle;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raft_kv_formats::backup::FormatError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use serde::Serialize;
 
 use super::location::{Location, invalid_backup};

@@ -4,6 +4,7 @@ use std::io::{self, Read};
 
 use raft_kv_pki::BackupKey;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::contents::read_all;
 use super::incremental::{ChangesReader, open_backup};

@@ -7,6 +7,7 @@
 
 use raft_kv_pki::{self as pki, Sha256Digest};
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, TrustChange};
 
 use super::issue::{Ca, CertificateSpec, IssuedCertificate};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::call;
 use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::ext::UnlockKeyExt;
 use raft_kv_pki::{DataKeyCipher, UnlockKey};
 use raft_kv_remote::outgoing::{send_request, unexpected};
 use raft_kv_store::DataKeyAction;

@@ -11,6 +11,7 @@ use raft_kv_formats::node_config::check_name;
 use raft_kv_pki::{self as pki, Identity, Sha256Digest, TlsSessionId};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId,
     ReadmitRequest, Role, TrustChange,

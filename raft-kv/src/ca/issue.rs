@@ -17,6 +17,7 @@ use raft_kv_pki::{
 use raft_kv_store::{Command, Origin};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord,
     NodeId, Role, RootDigest, TrustChange, TrustState,

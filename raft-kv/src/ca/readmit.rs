@@ -17,6 +17,7 @@ use raft_kv_formats::messages::{Call, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::{Endpoint, MemberConnection};
 use raft_kv_pki::certificate_response::renewed_credentials_from;
+use raft_kv_pki::ext::{ClusterTokenExt, CredentialsExt};
 use raft_kv_pki::{Credentials, MemberToken, NodeKey};
 use raft_kv_remote::enroll::{readmission_proof, send_with_token};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
@@ -302,6 +303,7 @@ impl ReadmissionTask {
 mod tests {
     use raft_kv_net::LiveTrust;
     use raft_kv_pki::ClusterToken;
+    use raft_kv_pki::ext::ClusterTokenExt;
     use raft_kv_remote::fake_server::{Server, serve};
 
     use super::*;

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::{Endpoint, SeenCertificate};
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::tls::{ChainUsage, check_chain};
 use raft_kv_pki::{self as pki, Credentials, Identity, NodeKey, Subject};
@@ -18,6 +19,7 @@ use raft_kv_store::StateStore;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, Role, RootDigest, RotationPhase, TrustChange, TrustState,
 };
@@ -583,6 +585,7 @@ pub(crate) async fn renew_invalid(
 #[cfg(test)]
 mod tests {
     use raft_kv_pki::Sha256Digest;
+    use raft_kv_types::ext::CertifiedNodeExt;
     use raft_kv_types::{KeyDigest, NodeId, Role};
 
     use super::*;

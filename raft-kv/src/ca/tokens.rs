@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use raft_kv_formats::messages::Response;
+use raft_kv_pki::ext::{ClusterTokenExt, UnlockProofExt};
 use raft_kv_pki::{
     ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim,
 };

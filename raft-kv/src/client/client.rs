@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use raft_kv_pki::{Credentials, read_credentials_in};
 use raft_kv_remote::connection::{RemoteConnection, follow_members};
@@ -16,6 +17,7 @@ use raft_kv_remote::renewal;
 use raft_kv_store::Command;
 use raft_kv_store::auth::refreshed;
 use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::ext::RangeRequestExt;
 use raft_kv_types::{
     Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest,
     PutResponse, RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse,

@@ -210,12 +210,6 @@ impl LocalMember {
             *service.member.orchestration.leader_counts.lock() = counts;
         }
     }
-
-    /// Returns this member's latest count of objects, tasks and workers, if it is the leader.
-    #[doc(hidden)] // for the metrics of raft-kv-server
-    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.here.service().ok()?.member.orchestration.leader_counts.lock().clone()
-    }
 }
 
 impl std::fmt::Debug for LocalMember {

@@ -13,6 +13,7 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_pki::TlsSessionId;
 use raft_kv_remote::outgoing::content_of;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::ext::ErrorExt;
 use raft_kv_types::{CaRequest, CaResponse, Caller, EnrollRequest, NodeId, ReadmitRequest, Role};
 
 use super::local_member::LocalMember;

@@ -11,6 +11,7 @@ use std::time::{Instant, SystemTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::rate_limiter::RateLimiter;
 use raft_kv_types::{NodeId, RootDigest};
 use tokio::sync::watch;

@@ -5,8 +5,10 @@ use std::fs;
 use std::path::Path;
 
 use raft_kv_consensus::check::{CheckAborted, Problem, Severity};
+use raft_kv_consensus::ext::ProblemExt;
 use raft_kv_consensus::log::LogSummary;
 use raft_kv_formats::node_config::{NODE_FILE, NodeConfig};
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::{Credentials, Identity, UnlockKey};
 use raft_kv_rocks::check::{StateSummary, check_log, check_state};
 use raft_kv_types::advice::Advice;

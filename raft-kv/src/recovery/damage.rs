@@ -23,6 +23,7 @@ use raft_kv_rocks::check::{check_files, check_log, locate};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 
 use crate::error::StartError;
 use crate::member::context::MemberContext;

@@ -22,6 +22,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
     SnapshotMeta,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_net::{PeerProver, check_listen_addr};
+use raft_kv_pki::ext::ClusterTokenExt;
 use raft_kv_pki::{ClusterToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::error::Error;

@@ -399,6 +399,8 @@ fn describe_wait<'a>(
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_pki::ext::ClusterTokenExt;
+
     use super::*;
 
     #[test]

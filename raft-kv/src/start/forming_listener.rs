@@ -238,6 +238,7 @@ impl FormingMembers {
 #[cfg(test)]
 mod tests {
     use raft_kv_pki::ClusterToken;
+    use raft_kv_pki::ext::ClusterTokenExt;
 
     use super::*;
 

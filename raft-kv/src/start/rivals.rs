@@ -5,6 +5,7 @@
 //! distinguished from a stranger.
 
 use raft_kv_net::{Endpoint, PeerProver};
+use raft_kv_pki::ext::ClusterTokenExt;
 use raft_kv_pki::{ClusterToken, MemberToken, Prover};
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::error::{Error, Rejection};
@@ -108,6 +109,7 @@ async fn is_foreign(endpoint: &Endpoint, addr: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use raft_kv_net::LiveTrust;
+    use raft_kv_pki::ext::ClusterTokenExt;
     use raft_kv_remote::fake_server::{Server, serve};
 
     use super::*;

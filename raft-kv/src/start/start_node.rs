@@ -7,9 +7,11 @@ use std::time::Instant;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use raft_kv_formats::ext::NodeConfigExt;
 use raft_kv_formats::messages::Joined;
 use raft_kv_formats::node_config::{AddrSource, NodeConfig};
 use raft_kv_net::{Endpoint, LiveTrust, MemoryPool, PeerNet, PeerProver};
+use raft_kv_pki::ext::{ClusterTokenExt, MemberTokenExt};
 use raft_kv_pki::{self as pki, ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::find_cluster::connect_with_token;
 use raft_kv_rocks::state::StateDb;

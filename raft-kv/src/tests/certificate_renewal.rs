@@ -6,6 +6,7 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use raft_kv_types::CaRequest;
+use raft_kv_types::ext::CertifiedNodeExt;
 
 use super::load::Load;
 use super::support::{

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult, WaitingMember};
 use raft_kv_net::MemberConnection;
+use raft_kv_pki::ext::ClusterTokenExt;
 use raft_kv_pki::{JoinSecret, TokenClaim};
 use raft_kv_types::codec::Wire;
 use test_kit::free_addr;

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Joined, Request, ServiceResult};
 use raft_kv_net::{ClientCertificate, MemberConnection};
+use raft_kv_pki::ext::{CredentialsExt, MemberTokenExt};
 use raft_kv_pki::{
     self as pki, ConnectionPurpose, Credentials, Identity, MemberToken, NodeKey, Subject,
 };

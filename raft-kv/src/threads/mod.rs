@@ -56,6 +56,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::Journal;
 use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     CatchUpProblem, Index, Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory,
 };

@@ -17,6 +17,7 @@ use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateStore, read};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{Index, SnapshotMeta};
 
 #[derive(Default)]

@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn similar_text_is_accepted() {
         check("a/src/a.rs", "//! x\n// #[path] todo!()\nconst A: &str = \"todo!()\";\n", &[]);
-        check("a/src/a.rs", "//! x\n#[doc(hidden)]\npub fn f() {}\npub mod c;\n", &[]);
+        check("a/src/a.rs", "//! x\n#[doc(hidden)]\npub impl A {}\npub mod c;\n", &[]);
         check("raft-kv/src/member/a.rs", "//! x\nfn f() { std::thread::sleep(d) }\n", &[]);
         check("raft-kv/Cargo.toml", "[dependencies]\nraft-kv-store = 1\n", &[]);
     }

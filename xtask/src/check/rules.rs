@@ -99,12 +99,10 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 .iter()
                 .map(|token| token.text)
                 .skip_while(|text| !matches!(*text, "pub" | ";" | "{"));
-            if item.take(2).eq(["pub", "mod"]) {
-                findings.push(Finding::new(
-                    path,
-                    line,
-                    "a hidden public module; make it private or document it",
-                ));
+            if !item.take(2).eq(["pub", "impl"]) {
+                let text =
+                    "a hidden item is still public; make it private, or use an extension trait";
+                findings.push(Finding::new(path, line, text));
             }
         }
 

@@ -13,7 +13,7 @@ use raft_kv::certificates::{credentials_unlocked, read_credentials};
 use raft_kv::cluster::Member;
 use raft_kv::monitoring::Info;
 use raft_kv::serving::limits::MAX_TIMEOUT;
-use raft_kv::serving::{CERT_FILES, certificate_validity, is_renewal_due};
+use raft_kv::serving::{CERT_FILES, NodeConfigExt, certificate_validity, is_renewal_due};
 use raft_kv::{Client, Credentials, Error, NodeId, NotDone};
 use raft_kv_grpc::endpoints::manager_channel;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -238,6 +238,8 @@ pub(crate) fn clap_reason(error: &clap::Error) -> String {
 #[cfg(test)]
 mod tests {
 
+    use raft_kv::serving::StorageFailureExt;
+
     use super::*;
 
     fn check(failure: Failure, code: u8, human: &str, json: &str) {

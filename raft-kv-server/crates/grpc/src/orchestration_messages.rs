@@ -9,6 +9,7 @@ use raft_kv_orchestration::{
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::ext::ErrorExt;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{NodeId, Unreadable};
 use tonic::Status;

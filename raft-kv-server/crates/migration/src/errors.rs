@@ -6,6 +6,7 @@ use std::path::Path;
 use raft_kv::backups::{BackupError, Location, RestoreError};
 use raft_kv::repair::StorageFailure;
 use raft_kv::{DataDirError, Rejection};
+use raft_kv_types::ext::StorageFailureExt;
 
 /// Returns a function that describes the failure of `action` on `path`.
 pub(crate) fn failed(path: &Path, action: &str) -> impl Fn(io::Error) -> StorageFailure {

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 pub use raft_kv_pki::Credentials;
+use raft_kv_pki::ext::{CredentialsExt, RenewalStatusExt};
 use raft_kv_pki::read_credentials_in;
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
 pub use raft_kv_pki::renewal_status::RenewalStatus;

@@ -43,6 +43,7 @@ pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;
 use raft_kv_pki::{Credentials, read_credentials_in, write_credentials};
 pub use raft_kv_types::NodeId;

@@ -14,6 +14,7 @@ use raft_kv_grpc::raftkv::{RenewCertificateRequest, WatchTrustRequest, WatchTrus
 use raft_kv_grpc::worker_client::Link;
 use raft_kv_pki::certificate_response::ensure_same_node;
 use raft_kv_pki::endpoints::with_resolved;
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::renewal::{on_disk, store, stored_next_key};
 use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::renewal_status::RENEWAL_ADVICE;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_kv::NodeId;
+use raft_kv::serving::NotDoneExt;
 use raft_kv_types::codec::Wire;
 
 use super::*;

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use raft_kv::auth::AuthRejection;
 use raft_kv::kv::RevisionEvents;
+use raft_kv::serving::KeyValueExt;
 use raft_kv::{Error, Event, Header, KeyRange, Rejection, WatchBatch, WatchRequest};
 use raft_kv_grpc::etcdserverpb::watch_create_request::FilterType;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchResponse};

@@ -3,7 +3,9 @@
 use std::io;
 use std::path::Path;
 
+use easy_ext::ext;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 /// A callback that paces a check. It is called before each read with the number of bytes, and may
 /// sleep. If it returns `false`, the check is cancelled and reports nothing about files that it has
@@ -52,14 +54,11 @@ pub struct Problem {
     pub severity: Severity,
 }
 
-impl Problem {
+#[ext(ProblemExt)]
+#[doc(hidden)]
+pub impl Problem {
     /// Creates a problem that has caused data loss.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn damage(
-        file: &Path,
-        offset: impl Into<Option<u64>>,
-        description: impl Into<String>,
-    ) -> Self {
+    fn damage(file: &Path, offset: impl Into<Option<u64>>, description: impl Into<String>) -> Self {
         let file = file.display().to_string();
         Self {
             file,
@@ -70,25 +69,18 @@ impl Problem {
     }
 
     /// Creates a harmless problem.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn note(file: &Path, description: impl Into<String>) -> Self {
+    fn note(file: &Path, description: impl Into<String>) -> Self {
         Self { severity: Severity::Note, ..Self::damage(file, None, description) }
     }
 
     /// Creates a problem that can be repaired from another copy on the same disk.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn spare(
-        file: &Path,
-        offset: impl Into<Option<u64>>,
-        description: impl Into<String>,
-    ) -> Self {
+    fn spare(file: &Path, offset: impl Into<Option<u64>>, description: impl Into<String>) -> Self {
         Self { severity: Severity::Spare, ..Self::damage(file, offset, description) }
     }
 
     /// Creates a problem for a file that cannot be read. Its severity depends on whether `error`
     /// points to the disk or to this process.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn unreadable(file: &Path, error: &io::Error) -> Self {
+    fn unreadable(file: &Path, error: &io::Error) -> Self {
         let description = match error.kind() {
             io::ErrorKind::NotFound => "it is missing".to_owned(),
             _ => format!("it can't be read: {error}"),

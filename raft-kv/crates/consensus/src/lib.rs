@@ -30,6 +30,7 @@
 //! The content of entries, the state machine, the network, and threads.
 
 pub mod check;
+pub mod ext;
 pub mod files;
 pub mod limits;
 pub mod log;

@@ -9,6 +9,7 @@ use raft_kv_store::{
     ProposalResult, StateMachine, StateStore,
 };
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     ClusterVersion, CommittedEntry, Incarnation, Index, Member, MemberKinds, NodeId, Revision,
     RevisionEvents, SnapshotMeta, SpaceStatus,

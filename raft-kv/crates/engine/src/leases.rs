@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use raft_kv_store::{Command, LeaseChange};
 use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::{Index, LeaseId, LeaseStatus, NodeId};
 
 use crate::{limits, mutation};

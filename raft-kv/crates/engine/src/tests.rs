@@ -13,6 +13,7 @@ use raft_kv_consensus::raft::memory_log::{LogImage, MemLog, MemWrite, WriteDone}
 use raft_kv_consensus::raft::{LogView, PeerMessage, ReadContext};
 use raft_kv_store::{Command, CommandResponse, Genesis, MemoryStore, Proposal, StateMachine};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,
     ConfProposal, ConfState, HardState, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest,

@@ -20,6 +20,7 @@
 
 #[allow(missing_docs)]
 pub mod backup;
+pub mod ext;
 pub mod info;
 pub mod messages;
 pub mod node_config;

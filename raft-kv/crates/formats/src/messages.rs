@@ -3,7 +3,7 @@
 
 pub mod policy;
 mod requests;
-mod responses;
+pub(crate) mod responses;
 #[cfg(any(test, feature = "samples"))]
 pub mod sample_requests;
 

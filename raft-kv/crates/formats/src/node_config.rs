@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use easy_ext::ext;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::validate::is_plain_name;
 use raft_kv_types::{ClusterId, NodeId, limits};
@@ -75,40 +76,6 @@ impl NodeConfig {
         self.recorded_addr() == Some(&self.advertise_addr)
     }
 
-    /// Replaces the member list. If the cluster has recorded a different address for this member,
-    /// the member advertises that address from now on.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn set_members(&mut self, members: Vec<(NodeId, String)>) {
-        let before = self.recorded_addr().cloned();
-        self.members = members;
-
-        let addr = self.recorded_addr().filter(|addr| Some(*addr) != before.as_ref()).cloned();
-        if let Some(addr) = addr.filter(|addr| *addr != self.advertise_addr) {
-            self.advertise_addr = addr;
-            self.addr_source = AddrSource::Assigned;
-        }
-    }
-
-    /// Whether the member keeps its advertised address if it is restarted without one. `listen` is the
-    /// listen address that it is restarted with, if any.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn remembers_addr(&self, listen: Option<SocketAddr>) -> bool {
-        match self.addr_source {
-            AddrSource::Detected => false,
-            AddrSource::Setting => listen.is_none(),
-            AddrSource::Assigned => listen.is_none_or(|listen| listen == self.listen_addr),
-        }
-    }
-
-    /// Returns the `given` addresses, followed by the known addresses of the other members.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn others(&self, given: &[String]) -> Vec<String> {
-        let is_other =
-            |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
-        let recorded = self.members.iter().filter(is_other).map(|(_, addr)| addr);
-        given.iter().chain(recorded).cloned().collect()
-    }
-
     fn recorded_addr(&self) -> Option<&String> {
         self.members.iter().find(|(id, _)| *id == self.node).map(|(_, addr)| addr)
     }
@@ -122,6 +89,41 @@ impl NodeConfig {
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
         SocketAddr::new(ip, self.listen_addr.port())
+    }
+}
+
+#[ext(NodeConfigExt)]
+#[doc(hidden)]
+pub impl NodeConfig {
+    /// Replaces the member list. If the cluster has recorded a different address for this member,
+    /// the member advertises that address from now on.
+    fn set_members(&mut self, members: Vec<(NodeId, String)>) {
+        let before = self.recorded_addr().cloned();
+        self.members = members;
+
+        let addr = self.recorded_addr().filter(|addr| Some(*addr) != before.as_ref()).cloned();
+        if let Some(addr) = addr.filter(|addr| *addr != self.advertise_addr) {
+            self.advertise_addr = addr;
+            self.addr_source = AddrSource::Assigned;
+        }
+    }
+
+    /// Whether the member keeps its advertised address if it is restarted without one. `listen` is the
+    /// listen address that it is restarted with, if any.
+    fn remembers_addr(&self, listen: Option<SocketAddr>) -> bool {
+        match self.addr_source {
+            AddrSource::Detected => false,
+            AddrSource::Setting => listen.is_none(),
+            AddrSource::Assigned => listen.is_none_or(|listen| listen == self.listen_addr),
+        }
+    }
+
+    /// Returns the `given` addresses, followed by the known addresses of the other members.
+    fn others(&self, given: &[String]) -> Vec<String> {
+        let is_other =
+            |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
+        let recorded = self.members.iter().filter(is_other).map(|(_, addr)| addr);
+        given.iter().chain(recorded).cloned().collect()
     }
 }
 

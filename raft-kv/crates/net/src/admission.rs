@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_pki::{Identity, certificate_validity};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::ext::{CertifiedNodeExt, RoleExt};
 use raft_kv_types::{KeyDigest, NodeId, NodeStanding, Role};
 use tokio::time::Instant;
 

@@ -27,6 +27,7 @@ use bytes::Bytes;
 pub use decoder::{FileOperation, TransferDecoder};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{wire_enum, wire_struct};
 pub use receive::{BulkConn, BulkIncoming};
 

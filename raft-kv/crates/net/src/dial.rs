@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, SendStream};
 use raft_kv_pki::endpoints::{connect_first, resolve};
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::tls::{DialVerifier, ExpectedServer};
 use raft_kv_pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};

@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::tls::{bad_certificate, provider, root_store, verifiers};
 use raft_kv_pki::{Credentials, Identity, certificate_validity, is_certificate_authority};
 use raft_kv_types::error::Rejection;

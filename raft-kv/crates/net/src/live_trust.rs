@@ -23,6 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_pki::{Credentials, Identity, RootDigest};
 use raft_kv_types::error::Rejection;
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quinn::{ReadExactError, RecvStream, SendStream};
 use raft_kv_pki::{Identity, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::{KeyDigest, NodeId};
 use tokio::time::{Instant, timeout};
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use raft_kv_pki::ext::CredentialsExt;
 use raft_kv_pki::tls::{ChainVerifier, ExpectedServer, bad_certificate, certificates, provider};
 use raft_kv_pki::{Credentials, Identity, TLS_NAME, has_alternative_name, has_ip_address};
 use raft_kv_types::NodeId;

@@ -32,6 +32,7 @@
 
 mod cache;
 mod controller;
+pub mod ext;
 mod index;
 mod leadership;
 pub mod limits;

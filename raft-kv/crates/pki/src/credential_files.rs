@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use rand::RngCore;
 
 use crate::crypto::{Credentials, PemFiles};

@@ -24,6 +24,7 @@ pub mod certificate_response;
 mod credential_files;
 mod crypto;
 pub mod endpoints;
+pub mod ext;
 pub mod limits;
 pub mod renewal;
 pub mod renewal_schedule;

@@ -10,6 +10,7 @@ use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 use crate::credential_files::{lock_credentials, update_credentials, write_private};
 use crate::crypto::{Credentials, NodeKey};
+use crate::ext::CredentialsExt;
 use crate::tls::direct_root_of;
 
 /// The key of the next certificate.

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use easy_ext::ext;
 use raft_kv_types::RootDigest;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::serialize_seconds;
@@ -31,10 +32,11 @@ pub struct RenewalStatus {
     pub failed: Option<(Error, u32)>,
 }
 
-impl RenewalStatus {
+#[ext(RenewalStatusExt)]
+#[doc(hidden)]
+pub impl RenewalStatus {
     /// Returns the status of `credentials`, which have been renewed `renewed` times.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
+    fn of(credentials: &Credentials, renewed: u64) -> Result<RenewalStatus, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
         let (_, expires) = certificate_validity(leaf)?;
         let root = direct_root_of(credentials)?;

@@ -9,6 +9,7 @@ use std::path::Path;
 use raft_kv_formats::messages::{Call, call};
 use raft_kv_net::MemberConnection;
 use raft_kv_pki::certificate_response::{credentials_from, renewed_credentials_from};
+use raft_kv_pki::ext::{MemberTokenExt, RenewalStatusExt, UnlockProofExt};
 use raft_kv_pki::limits::JOIN_TIMEOUT;
 use raft_kv_pki::renewal::{store, stored_next_key};
 use raft_kv_pki::renewal_status::RenewalStatus;

@@ -14,6 +14,7 @@ use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::MemberConnection;
 use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
 use raft_kv_pki::endpoints::connect_first;
+use raft_kv_pki::ext::ClusterTokenExt;
 use raft_kv_pki::{JoinSecret, MemberToken, Prover, TlsSessionId, TokenClaim};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -153,6 +154,7 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
 #[cfg(test)]
 mod tests {
     use raft_kv_pki::ClusterToken;
+    use raft_kv_pki::ext::ClusterTokenExt;
 
     use super::*;
     use crate::fake_server::{Server, serve};

@@ -10,6 +10,7 @@ use raft_kv_pki::TlsSessionId;
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::ext::ErrorExt;
 
 /// Sends a request on a new connection.
 pub async fn send_request<C: Call>(

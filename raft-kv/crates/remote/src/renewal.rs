@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::{ResponseStream, log_panic};
 use raft_kv_pki::certificate_response::renewed_credentials_from;
+use raft_kv_pki::ext::{CredentialsExt, RenewalStatusExt};
 use raft_kv_pki::renewal::{on_disk, store, stored_next_key};
 use raft_kv_pki::renewal_schedule::RenewalSchedule;
 use raft_kv_pki::renewal_status::{RENEWAL_ADVICE, RenewalStatus};

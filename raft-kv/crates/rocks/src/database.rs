@@ -4,6 +4,7 @@ use std::path::Path;
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamily,
     ColumnFamilyDescriptor, DB, DBCompressionType, Error as RocksError, ErrorKind, LogLevel,

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use rocksdb::DB;
 
 use crate::database::{DatabaseSetup, Merges};

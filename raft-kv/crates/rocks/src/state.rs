@@ -24,6 +24,7 @@ use raft_kv_store::tables::{
     Pairs, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
 };
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::histogram::Histogram;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind,

@@ -9,6 +9,7 @@ use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{CommittedEntry, NodeId, Revision, RevisionEvents, SnapshotMeta};
 use rand::Rng;
 

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use raft_kv_store::MemoryStore;
 use raft_kv_store::tables::{Pairs, StateBatch, StateStore, StateView, Table};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_engine::request::Ticket;
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, KeyDigest, MemberRecord, NodeId, Role, RootDigest,

@@ -8,6 +8,7 @@ use std::io;
 use raft_kv_engine::disk::DiskMeasurement;
 use raft_kv_engine::engine::EngineInput;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use crate::HostId;
 use crate::cluster::{Cluster, ScheduledEvent};

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::time::{from_seconds, from_seconds_or_max as until};
 use raft_kv_types::*;
 

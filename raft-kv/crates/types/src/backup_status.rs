@@ -6,6 +6,7 @@
 
 use std::time::SystemTime;
 
+use easy_ext::ext;
 use serde::Serialize;
 
 use crate::time::{from_millis, serialize_seconds};
@@ -60,11 +61,13 @@ impl BackupStatus {
     pub fn is_overdue(&self, now: SystemTime) -> bool {
         self.due.map_or(self.problem.is_some(), |due| due < now)
     }
+}
 
+#[ext(BackupStatusExt)]
+#[doc(hidden)]
+pub impl BackupStatus {
     /// Returns the status after `report`.
-    #[must_use]
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn after(mut self, report: &BackupReport) -> Self {
+    fn after(mut self, report: &BackupReport) -> Self {
         match report {
             BackupReport::Completed { time, root, due } => {
                 self.last = Some(from_millis(*time));

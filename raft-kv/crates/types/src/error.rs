@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
+
 use crate::codec::{Malformed, Reader, Sink, Wire};
 use crate::{AlarmKind, LeaseId, NodeId, Revision, wire_enum, wire_struct};
 
@@ -67,18 +69,6 @@ impl From<StorageFailure> for Stopped {
 }
 
 impl Error {
-    /// Returns a substitute for an encoded error whose reason only a newer version can decode. The
-    /// first byte still shows whether the request may have changed anything.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn of_newer_build(encoded: &[u8]) -> Self {
-        let why = || "the member has given a reason that only a newer client can show".to_owned();
-        match encoded {
-            [1, ..] => Rejection::invalid("request", why()).into(),
-            [2, ..] => Self::NotDone(NotDone::Unreachable(why())),
-            _ => Self::Unknown(Unknown::UnreadableResponse),
-        }
-    }
-
     /// Whether a read that has failed with this error may succeed if the same client repeats it. This
     /// does not make it safe to repeat a write: see [`Error::Unknown`].
     pub fn is_transient(&self) -> bool {
@@ -96,12 +86,25 @@ impl Error {
     pub fn may_succeed_elsewhere(&self) -> bool {
         self.is_transient() || matches!(self, Self::Stopped(_))
     }
+}
+
+#[ext(ErrorExt)]
+#[doc(hidden)]
+pub impl Error {
+    /// Returns a substitute for an encoded error whose reason only a newer version can decode. The
+    /// first byte still shows whether the request may have changed anything.
+    fn of_newer_build(encoded: &[u8]) -> Self {
+        let why = || "the member has given a reason that only a newer client can show".to_owned();
+        match encoded {
+            [1, ..] => Rejection::invalid("request", why()).into(),
+            [2, ..] => Self::NotDone(NotDone::Unreachable(why())),
+            _ => Self::Unknown(Unknown::UnreadableResponse),
+        }
+    }
 
     /// The same error as it is shown to a worker. Workers must not learn about members or about
     /// other clients' data, so such details are removed.
-    #[must_use]
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn for_worker(self) -> Self {
+    fn for_worker(self) -> Self {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
@@ -230,10 +233,11 @@ wire_enum!(NotDone {
     25 => StorageFailed(why),
 });
 
-impl NotDone {
+#[ext(NotDoneExt)]
+#[doc(hidden)]
+pub impl NotDone {
     /// Creates a [`NotDone::LimitReached`] for `what`.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn limit_reached(what: impl Into<String>) -> Self {
+    fn limit_reached(what: impl Into<String>) -> Self {
         Self::LimitReached { what: what.into() }
     }
 }
@@ -1051,23 +1055,21 @@ impl Wire for IoSource {
     }
 }
 
-impl StorageFailure {
+#[ext(StorageFailureExt)]
+#[doc(hidden)]
+pub impl StorageFailure {
     /// Creates an error about `file`. `why` says what happened, and `next` says what to do.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn new(file: impl Into<String>, why: impl Into<String>, next: impl Into<String>) -> Self {
+    fn new(file: impl Into<String>, why: impl Into<String>, next: impl Into<String>) -> Self {
         Self { file: file.into(), why: why.into(), next: next.into(), ..Self::default() }
     }
 
     /// Returns the same error with other advice on what to do.
-    #[must_use]
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn with_advice(self, next: impl Into<String>) -> Self {
+    fn with_advice(self, next: impl Into<String>) -> Self {
         Self { next: next.into(), ..self }
     }
 
     /// Creates an error for an I/O error on `file` during `action`.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
+    fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
         let is_disk_full = matches!(
             error.kind(),
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
@@ -1099,14 +1101,12 @@ impl StorageFailure {
 
     /// Creates the error that aborts a read which has exceeded its limit. The view that set the
     /// limit handles it, so it never reaches a user.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn read_abandoned() -> Self {
+    fn read_abandoned() -> Self {
         Self::new("", "the read has exceeded its limit", "")
     }
 
     /// Creates an error for a `file` whose content is damaged.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
+    fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
         Self { is_damage: true, ..Self::new(file, why, DAMAGED) }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use easy_ext::ext;
 
 use crate::footprint::Footprint;
 use crate::{LeaseId, Revision, wire_enum, wire_report, wire_struct};
@@ -26,10 +27,11 @@ pub struct KeyValue {
 }
 wire_struct!(KeyValue { key, create_revision, mod_revision, version, value, lease });
 
-impl KeyValue {
+#[ext(KeyValueExt)]
+#[doc(hidden)]
+pub impl KeyValue {
     /// Returns the memory that this key and its value take in a response or an event, in bytes.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn footprint(&self) -> usize {
+    fn footprint(&self) -> usize {
         Footprint::Read.of(self.key.len(), self.value.len())
     }
 }
@@ -116,13 +118,6 @@ impl KeyRange {
         Self { key: key.into(), end: Bytes::new() }
     }
 
-    /// Returns a deep copy, which can be stored without keeping the original message's buffer
-    /// alive.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn with_own_memory(&self) -> Self {
-        Self { key: Bytes::copy_from_slice(&self.key), end: Bytes::copy_from_slice(&self.end) }
-    }
-
     /// Selects the keys from `key` up to but not including `end`.
     pub fn span(key: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { key: key.into(), end: end.into() }
@@ -184,6 +179,16 @@ impl KeyRange {
         let ends_within = |end| self.upper().is_some_and(|upper| upper <= end);
         self.key.starts_with(prefix)
             && (self.is_single() || Self::prefix(prefix.clone()).upper().is_none_or(ends_within))
+    }
+}
+
+#[ext(KeyRangeExt)]
+#[doc(hidden)]
+pub impl KeyRange {
+    /// Returns a deep copy, which can be stored without keeping the original message's buffer
+    /// alive.
+    fn with_own_memory(&self) -> Self {
+        Self { key: Bytes::copy_from_slice(&self.key), end: Bytes::copy_from_slice(&self.end) }
     }
 }
 
@@ -293,10 +298,11 @@ wire_struct!(RangeRequest {
     max_create_revision,
 });
 
-impl RangeRequest {
+#[ext(RangeRequestExt)]
+#[doc(hidden)]
+pub impl RangeRequest {
     /// Whether the request filters keys by their revisions.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn has_filters(&self) -> bool {
+    fn has_filters(&self) -> bool {
         let bounds = [
             self.min_mod_revision,
             self.max_mod_revision,
@@ -307,15 +313,13 @@ impl RangeRequest {
     }
 
     /// Whether the response is sorted in the order in which keys are stored.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn in_key_order(&self) -> bool {
+    fn in_key_order(&self) -> bool {
         self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend
     }
 
     /// Whether the response contains all keys of the range, in the order in which they are stored.
     /// Only such a range can be read in parts.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn comes_in_order(&self) -> bool {
+    fn comes_in_order(&self) -> bool {
         self.in_key_order() && !self.has_filters()
     }
 }

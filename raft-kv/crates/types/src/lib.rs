@@ -38,6 +38,7 @@ mod backup_status;
 pub mod codec;
 pub mod crash;
 pub mod error;
+pub mod ext;
 pub mod footprint;
 pub mod histogram;
 mod history;

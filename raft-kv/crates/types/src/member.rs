@@ -1,5 +1,6 @@
 //! Members, their addresses, and the roles of certificates.
 
+use easy_ext::ext;
 use serde::Serialize;
 
 use crate::{NodeId, wire_enum, wire_struct};
@@ -151,13 +152,6 @@ impl Role {
         }
     }
 
-    /// Whether a node with this role may present a certificate with the role `shown`. That role
-    /// must not have more rights than the node's own role.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn covers(self, shown: Self) -> bool {
-        self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
-    }
-
     /// Whether this is the role that members have, which is [`Manager`](Self::Manager).
     pub fn is_member(self) -> bool {
         self == Self::Manager
@@ -166,6 +160,16 @@ impl Role {
     /// Parses the name of a role.
     pub fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.as_str() == word)
+    }
+}
+
+#[ext(RoleExt)]
+#[doc(hidden)]
+pub impl Role {
+    /// Whether a node with this role may present a certificate with the role `shown`. That role
+    /// must not have more rights than the node's own role.
+    fn covers(self, shown: Self) -> bool {
+        self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
     }
 }
 

@@ -6,6 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use easy_ext::ext;
 use serde::Serialize;
 
 use crate::{KeptCounts, KeyRange, Revision, wire_enum, wire_report, wire_struct};
@@ -96,11 +97,12 @@ pub enum SecretRollback {
 }
 wire_enum!(SecretRollback { 1 => Check, 2 => Keep, 3 => Revert });
 
-impl SecretRollback {
+#[ext(SecretRollbackExt)]
+#[doc(hidden)]
+pub impl SecretRollback {
     /// Whether a rollback with this setting leaves `key` unchanged, because the key stores a secret
     /// or one of the secret's index entries.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn keeps(self, key: &[u8]) -> bool {
+    fn keeps(self, key: &[u8]) -> bool {
         self == Self::Keep
             && matches!(
                 Vec::from_iter(key.split(|byte| *byte == b'/'))[..],
@@ -182,11 +184,14 @@ impl RollbackPoint {
             PointOrigin::Request | PointOrigin::Schedule { .. } => Bytes::new(),
         }
     }
+}
 
+#[ext(RollbackPointExt)]
+#[doc(hidden)]
+pub impl RollbackPoint {
     /// Returns the prefix of the keys that are restored when the prefix `wanted` is rolled back to
     /// this point. Returns `None` if the point preserves none of those keys.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
+    fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
         // A prefix sorts before every string that starts with it.
         let mut both = [self.prefix(), wanted.cloned().unwrap_or_default()];
         both.sort();

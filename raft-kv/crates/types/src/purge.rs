@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use easy_ext::ext;
 use serde::Serialize;
 
 use crate::{NodeId, Role, setters, wire_report, wire_struct};
@@ -57,10 +58,11 @@ pub struct ReportedNode {
 }
 wire_report!(ReportedNode { id, name, role, reason });
 
-impl ReportedNode {
+#[ext(ReportedNodeExt)]
+#[doc(hidden)]
+pub impl ReportedNode {
     /// A node that a report lists for `reason`.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn new(id: NodeId, name: &str, role: Role, reason: &str) -> Self {
+    fn new(id: NodeId, name: &str, role: Role, reason: &str) -> Self {
         Self { id, name: name.into(), role, reason: reason.into() }
     }
 }

@@ -4,6 +4,8 @@
 //! The page docs/src/reference/threat-model.md is generated from this inventory. If you add a
 //! secret, the process test `compromise` does not compile until it covers that secret too.
 
+use easy_ext::ext;
+
 use crate::{Role, SecretLocation};
 
 /// How a secret is replaced after a key compromise.
@@ -165,10 +167,11 @@ secrets! {
     }
 }
 
-impl Role {
+#[ext(RoleSecretsExt)]
+#[doc(hidden)]
+pub impl Role {
     /// A human-readable description of the nodes that have this role.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn holders(self) -> &'static str {
+    fn holders(self) -> &'static str {
         match self {
             Self::Manager => "voter or read replica",
             role => role.as_str(),
@@ -176,8 +179,7 @@ impl Role {
     }
 
     /// Describes what an attacker who controls such a node can do until the node is removed.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn attacker_can(self) -> &'static str {
+    fn attacker_can(self) -> &'static str {
         match self {
             Self::Manager => {
                 "do anything, because every member is fully trusted and holds all data and \

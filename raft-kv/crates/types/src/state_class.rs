@@ -6,6 +6,7 @@
 //! table.
 
 use bytes::Bytes;
+use easy_ext::ext;
 use serde::Serialize;
 
 use crate::kv::KeyRange;
@@ -150,10 +151,13 @@ impl StateClass {
             true => KeyFamily::of(key).map_or(Self::Observed, KeyFamily::class),
         }
     }
+}
 
+#[ext(StateClassExt)]
+#[doc(hidden)]
+pub impl StateClass {
     /// Returns the effect of `operation` on this class.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn effect(self, operation: Operation) -> Effect {
+    fn effect(self, operation: Operation) -> Effect {
         use Effect::*;
         #[rustfmt::skip]
         let [data, desired, observed, leased, control, security, membership, settings, history] = match operation {
@@ -325,21 +329,6 @@ pub struct KeptCounts {
 wire_struct!(KeptCounts { leased, observed, control });
 
 impl KeptCounts {
-    /// Counts one key of `class`.
-    ///
-    /// # Panics
-    /// Panics unless `class` is `Leased`, `Observed` or `Control`, because no other keys are ever
-    /// kept.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn add(&mut self, class: StateClass) {
-        match class {
-            StateClass::Leased => self.leased += 1,
-            StateClass::Observed => self.observed += 1,
-            StateClass::Control => self.control += 1,
-            other => unreachable!("no key of the class {other:?} is kept"),
-        }
-    }
-
     /// Adds two sets of counts.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
@@ -353,6 +342,24 @@ impl KeptCounts {
     /// The total across all classes.
     pub fn total(self) -> u64 {
         self.leased + self.observed + self.control
+    }
+}
+
+#[ext(KeptCountsExt)]
+#[doc(hidden)]
+pub impl KeptCounts {
+    /// Counts one key of `class`.
+    ///
+    /// # Panics
+    /// Panics unless `class` is `Leased`, `Observed` or `Control`, because no other keys are ever
+    /// kept.
+    fn add(&mut self, class: StateClass) {
+        match class {
+            StateClass::Leased => self.leased += 1,
+            StateClass::Observed => self.observed += 1,
+            StateClass::Control => self.control += 1,
+            other => unreachable!("no key of the class {other:?} is kept"),
+        }
     }
 }
 

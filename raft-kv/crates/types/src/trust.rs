@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use easy_ext::ext;
 
 use crate::codec::{Malformed, Reader, Sink, Wire};
 use crate::limits::{MAX_CLOCK_DIFFERENCE, REPLACED_CERTIFICATE_GRACE};
@@ -1088,9 +1089,38 @@ pub struct ReadmitRequest {
 wire_struct!(ReadmitRequest { secret, request, old, proof });
 
 impl CertifiedNode {
+    /// The client's earlier certificate for `key`, if the record lists it.
+    pub fn earlier_certificate(&self, key: &KeyDigest) -> Option<&EarlierCertificate> {
+        self.earlier.iter().find(|earlier| earlier.key == *key)
+    }
+
+    /// The root of the certificate that the node is believed to use. This can differ from `issuer`,
+    /// because the node may not have received its newest certificate.
+    pub fn root_in_use(&self) -> RootDigest {
+        match self.verified {
+            Some(verified) if self.is_unconfirmed() => verified,
+            _ => self.issuer,
+        }
+    }
+
+    /// Whether the node is excluded. Unless it has missed a purge, this depends on whether
+    /// `is_accepted` holds both for the root of its newest certificate and for the root of the
+    /// certificate in use.
+    fn is_excluded(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
+        self.has_missed_purge || !is_accepted(self.issuer) || !is_accepted(self.root_in_use())
+    }
+
+    /// Whether it is still unknown if the node has received its newest certificate.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.previous_key.is_some() && self.replaced.is_none()
+    }
+}
+
+#[ext(CertifiedNodeExt)]
+#[doc(hidden)]
+pub impl CertifiedNode {
     /// Creates a record with a certificate issued by `issuer`. All other fields are empty.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn new(id: NodeId, role: Role, name: impl Into<String>, issuer: RootDigest) -> Self {
+    fn new(id: NodeId, role: Role, name: impl Into<String>, issuer: RootDigest) -> Self {
         Self {
             id,
             role,
@@ -1121,8 +1151,7 @@ impl CertifiedNode {
     /// The newest key is always accepted. The previous key is also accepted until the newest key has
     /// been used. After that, a client may use its [earlier certificates](Self::earlier), whereas
     /// members and workers have a short grace period in which to reconnect.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
+    fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         if self.uses_key(key) {
             return true;
         }
@@ -1138,63 +1167,33 @@ impl CertifiedNode {
         self.previous_key == Some(*key) && self.replaced.is_some_and(recently)
     }
 
-    /// The client's earlier certificate for `key`, if the record lists it.
-    pub fn earlier_certificate(&self, key: &KeyDigest) -> Option<&EarlierCertificate> {
-        self.earlier.iter().find(|earlier| earlier.key == *key)
-    }
-
     /// Whether a caller that owns the key `shown`, and requests a certificate for the key
     /// `requested`, is this node repeating a request whose response was lost.
     ///
     /// The requested key alone proves nothing, because a signing request is not a secret and can be
     /// replayed by anyone who has seen it. Once the node has used its new key, the response is known
     /// to have arrived.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn is_repeated_request(&self, shown: &KeyDigest, requested: &KeyDigest) -> bool {
+    fn is_repeated_request(&self, shown: &KeyDigest, requested: &KeyDigest) -> bool {
         self.key == *requested && self.key != *shown && self.uses_key(shown)
     }
 
     /// Whether the node may have received a certificate for `key`, valid from `valid_from`, after
     /// the backup from which this record was restored. If so, it may connect with that certificate
     /// too.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
+    fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
         let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
         self.is_restored && is_newer
     }
 
     /// Whether the node may be using `key`. This is true for the newest key, and also for the
     /// previous key if the node may not have received its newest certificate.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn uses_key(&self, key: &KeyDigest) -> bool {
+    fn uses_key(&self, key: &KeyDigest) -> bool {
         self.key == *key || self.is_unconfirmed() && self.previous_key == Some(*key)
-    }
-
-    /// The root of the certificate that the node is believed to use. This can differ from `issuer`,
-    /// because the node may not have received its newest certificate.
-    pub fn root_in_use(&self) -> RootDigest {
-        match self.verified {
-            Some(verified) if self.is_unconfirmed() => verified,
-            _ => self.issuer,
-        }
-    }
-
-    /// Whether the node is excluded. Unless it has missed a purge, this depends on whether
-    /// `is_accepted` holds both for the root of its newest certificate and for the root of the
-    /// certificate in use.
-    fn is_excluded(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
-        self.has_missed_purge || !is_accepted(self.issuer) || !is_accepted(self.root_in_use())
     }
 
     /// Whether a use of `key` must be recorded, because other keys then lose rights: the previous
     /// key, or keys that the node may have received after a backup.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
+    fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
         self.key == *key && (self.is_unconfirmed() || self.is_restored)
-    }
-
-    /// Whether it is still unknown if the node has received its newest certificate.
-    pub fn is_unconfirmed(&self) -> bool {
-        self.previous_key.is_some() && self.replaced.is_none()
     }
 }

@@ -7,6 +7,7 @@
 //! a position that no other file has reached.
 
 use bytes::Bytes;
+use raft_kv_formats::ext::BackupInfoExt;
 use raft_kv_formats::messages::{BackupInfo, KeyedContent};
 use raft_kv_pki::BackupKey;
 use raft_kv_types::{ClusterId, NodeId};

@@ -9,6 +9,7 @@
 //! In object storage, several archivers may write at once. Their files then overlap, and contain
 //! the same revisions where they do.
 
+use raft_kv_formats::ext::BackupInfoExt;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_store::archive::Position;
 use raft_kv_types::Revision;

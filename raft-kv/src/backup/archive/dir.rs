@@ -21,6 +21,7 @@ use raft_kv_pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::ClusterId;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::{from_millis, to_millis};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 /// Describes the error of `action` on `path`.
 pub(crate) fn failed(path: &Path, action: &str) -> impl Fn(io::Error) -> StorageFailure {

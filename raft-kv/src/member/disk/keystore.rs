@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_consensus::check::Problem;
+use raft_kv_consensus::ext::ProblemExt;
+use raft_kv_pki::ext::UnlockKeyExt;
 use raft_kv_pki::{
     Credentials, DataKeyCipher, Keyring, PemFiles, UnlockKey, read_credentials, write_credentials,
     write_private,

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use raft_kv_formats::node_config::NODE_FILE;
 use raft_kv_pki::write_private;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::etcd_guard::write_etcd_guard_file;
 use super::files::{failed, make_dir, remove_dir, sync_dir};

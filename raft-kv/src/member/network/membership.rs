@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_kv_formats::ext::NodeConfigExt;
 use raft_kv_formats::info::Info;
 use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::{NodeConfig, check_addr};

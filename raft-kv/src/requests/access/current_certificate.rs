@@ -7,6 +7,7 @@
 use std::time::{Duration, SystemTime};
 
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 
 use super::origin::RequestOrigin;
 use crate::member::context::MemberContext;

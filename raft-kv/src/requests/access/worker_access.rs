@@ -48,6 +48,7 @@ mod tests {
     use raft_kv_types::NodeId;
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::{NotDone, Rejection};
+    use raft_kv_types::ext::ErrorExt;
 
     use super::*;
 

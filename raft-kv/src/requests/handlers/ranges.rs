@@ -12,6 +12,7 @@ use raft_kv_store::count_cache::{CachedCount, ScanNotes, range_after};
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_store::{StateResult, StateView};
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::ext::RangeRequestExt;
 use raft_kv_types::{
     Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision,
 };

@@ -12,6 +12,7 @@ use std::task::{Context, Waker};
 use raft_kv_net::BudgetShare;
 use raft_kv_store::watch::{HistoryRange, Position, ReadyQueue, WatchPoll, WatcherId};
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::{Caller, Event, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 

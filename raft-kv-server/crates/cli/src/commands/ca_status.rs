@@ -643,6 +643,7 @@ mod tests {
     use bytes::Bytes;
     use raft_kv::Role;
     use raft_kv::certificates::{CaRotation, RotationPhase};
+    use raft_kv::serving::CertifiedNodeExt;
     use serde_json::{Value, json};
 
     use super::*;

@@ -171,6 +171,7 @@ fn as_text(report: &CheckReport) -> String {
 mod tests {
     use std::path::Path;
 
+    use raft_kv::serving::ProblemExt;
     use serde_json::{Value, json};
 
     use super::*;

@@ -1,5 +1,6 @@
 //! `config`: checks and shows the settings of a member.
 
+use raft_kv::serving::NodeConfigExt;
 use serde::Serialize;
 
 use crate::args::{ConfigArgs, ConfigCommand, ListenArgs, Settings};

@@ -308,6 +308,7 @@ pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
 mod tests {
     use raft_kv::certificates::RootDigest;
     use raft_kv::cluster::MemberRecord;
+    use raft_kv::serving::CertifiedNodeExt;
     use raft_kv::unix_time::from_seconds;
     use serde_json::{Value, json};
 

@@ -11,6 +11,7 @@ use raft_kv::history::{
     RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
 };
 use raft_kv::monitoring::JobProgress;
+use raft_kv::serving::SecretRollbackExt;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Error, KeyRange, KeyValue};
 use serde::Serialize;

@@ -9,6 +9,7 @@ use memchr::memmem;
 use raft_kv::auth::{AuthChange, hash_password};
 use raft_kv::certificates::{UnlockKey, credentials_unlocked};
 use raft_kv_pki::Keyring;
+use raft_kv_pki::ext::UnlockKeyExt;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateStore, StateView, Table, auth, read};
 use raft_kv_types::SealedSecret;

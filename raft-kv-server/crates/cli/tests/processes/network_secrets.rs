@@ -19,6 +19,7 @@ use raft_kv_grpc::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, RangeRequest, SnapshotRequest,
 };
+use raft_kv_pki::ext::UnlockKeyExt;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateStore, read};
 use serde_json::Value;

@@ -11,6 +11,7 @@ use raft_kv_cli::failure::Failure;
 use raft_kv_server::api::status::status;
 use raft_kv_server::telemetry::metrics::Metrics;
 use raft_kv_types::codec::Wire;
+use raft_kv_types::ext::{RoleSecretsExt, StateClassExt};
 use raft_kv_types::{Effect, KeyFamily, Operation, Replacement, Role, Secret, StateClass};
 
 use crate::process::{cluster_of, raft_kv};

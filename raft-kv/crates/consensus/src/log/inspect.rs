@@ -6,6 +6,7 @@
 //! peer.
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{CommittedEntry, ConfState, Entry, HardState, Index, SnapshotMeta};
 
 use super::format::{LogIdentity, LogPosition};

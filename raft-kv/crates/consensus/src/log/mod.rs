@@ -32,6 +32,7 @@ pub use format::{LogIdentity, LogPosition};
 pub use inspect::{LogInspection, LogOffset};
 pub use open::{OpenedLog, describe_loss};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 pub use staged::LogWrite;
 pub use verify::{LogSummary, verify};
 pub use view::RaftLog;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 
 use super::format::{LogIdentity, LogPosition, MARKER_BYTES, Marker, RecordKind};

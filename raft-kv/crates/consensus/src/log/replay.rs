@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Wire};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{Entry, HardState, Index, SnapshotMeta};
 
 use super::format::{

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::format::{BadHeader, LogIdentity, SegmentHeader, VERSION, salt};
 use super::sectors::SegmentAppender;

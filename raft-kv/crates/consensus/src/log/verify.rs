@@ -19,6 +19,7 @@ use super::replay::replay;
 use super::segments::{MARKER, segment_name, segment_sequence};
 use super::{LogIdentity, LogOptions, LogPosition, sectors};
 use crate::check::{CheckAborted, Problem, ReadThrottle, Severity};
+use crate::ext::ProblemExt;
 use crate::files::{File, Files};
 
 const DAMAGED_OR_MISSING: &str = "the record that begins here is damaged or missing";

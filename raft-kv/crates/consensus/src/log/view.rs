@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{Entry, HardState, Index, SnapshotMeta, Term};
 
 use super::format::{

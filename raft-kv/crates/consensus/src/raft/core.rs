@@ -23,6 +23,7 @@ use raft::eraftpb::{Entry as RaftEntry, EntryType, Message, MessageType};
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind,
     HardState, Index, Leadership, NodeId, RaftRole, SnapshotMeta, Term,

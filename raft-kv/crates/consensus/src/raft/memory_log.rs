@@ -4,6 +4,7 @@
 use std::cell::Cell;
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{Entry, HardState, Index, SnapshotMeta, Term};
 
 use crate::raft::{DurabilityProof, LogView};

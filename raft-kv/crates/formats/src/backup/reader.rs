@@ -4,11 +4,13 @@ use std::io::{self, Read};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use raft_kv_pki::ext::BackupKeyExt;
 use raft_kv_pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::{
     CONTENT, END, FileHeader, FileTrailer, LZ4, MAGIC, MAX_FILE_HEADER_BYTES, MAX_PART_BYTES,

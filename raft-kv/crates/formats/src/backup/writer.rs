@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
+use raft_kv_pki::ext::BackupKeyExt;
 use raft_kv_pki::{BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::codec::Wire;
 use rand::RngCore;

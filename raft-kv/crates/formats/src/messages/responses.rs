@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use easy_ext::ext;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::archive::{Page, Position};
 use raft_kv_types::error::Error;
@@ -263,16 +264,16 @@ wire_struct!(BackupInfo + Default {
     follows
 });
 
-impl BackupInfo {
+#[ext(BackupInfoExt)]
+#[doc(hidden)]
+pub impl BackupInfo {
     /// Returns the position at which the backup ends.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn position(&self) -> Position {
+    fn position(&self) -> Position {
         Position { revision: self.revision, index: self.index }
     }
 
     /// Returns the position after which an incremental backup starts.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn start(&self) -> Position {
+    fn start(&self) -> Position {
         Position { revision: self.since, index: self.since_index }
     }
 }

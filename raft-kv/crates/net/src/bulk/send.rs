@@ -13,6 +13,7 @@ use raft_kv_pki::ConnectionPurpose;
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::{
     BulkError, ExistingPart, FileHeader, FileTrailer, ReceiverMessage, TransferHeader, blocking,

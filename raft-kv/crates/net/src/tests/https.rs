@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raft_kv_pki::tls::provider;
 use raft_kv_pki::{TLS_NAME, has_alternative_name, key_digest_of, split_hosts};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{CertifiedNode, RootDigest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};

@@ -3,6 +3,7 @@
 use raft_kv_pki::{key_digest_of, read_credentials, write_credentials};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{NotDone, Rejection};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeStanding, RootDigest};
 
 use super::*;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calls::KeysInUse;
+use easy_ext::ext;
 pub use leader::Leader;
 use parking_lot::Mutex;
 use raft_kv_types::Leadership;
@@ -134,11 +135,14 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     pub fn stalled_after(self, stall_timeout: Duration) -> Self {
         Self { stall_timeout, ..self }
     }
+}
 
+#[ext(ControllerExt)]
+#[doc(hidden)]
+pub impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     /// Returns a function that tells what the controller has measured, or `None` once it has ended.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn observer(&self) -> impl Fn() -> Option<ControllerStatus> + Send + Sync + use<S, C> {
+    fn observer(&self) -> Box<dyn Fn() -> Option<ControllerStatus> + Send> {
         let status = Arc::downgrade(&self.status);
-        move || Some(status.upgrade()?.lock().clone())
+        Box::new(move || Some(status.upgrade()?.lock().clone()))
     }
 }

@@ -7,6 +7,7 @@ use raft_kv_types::{NodeId, RaftRole};
 use tokio::time::{Instant, sleep};
 
 use super::*;
+use crate::ext::ControllerExt;
 use crate::session::tests::run;
 use crate::test_support::{TestClock, TestStore};
 use crate::tests::Service;

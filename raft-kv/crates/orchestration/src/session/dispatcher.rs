@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 )]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::dispatcher_state::{DispatcherInner, SESSION_COST, SessionRecord};

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::ext::NotDoneExt;
 use raft_kv_types::{Compare, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, wire_struct};
 
 use super::opening_queue::OpeningQueue;

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
+use easy_ext::ext;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
@@ -67,10 +68,13 @@ impl BackupKey {
         let derived = derived.expand(&[what], KeyLength(out.len())).and_then(|okm| okm.fill(out));
         derived.expect("a key is far shorter than what can be derived");
     }
+}
 
+#[ext(BackupKeyExt)]
+#[doc(hidden)]
+pub impl BackupKey {
     /// Returns the cipher for the file with this salt.
-    #[doc(hidden)] // for the format of backups
-    pub fn cipher(&self, salt: &[u8; BACKUP_SALT_BYTES]) -> BackupCipher {
+    fn cipher(&self, salt: &[u8; BACKUP_SALT_BYTES]) -> BackupCipher {
         let mut key = Zeroizing::new([0; 32]);
         self.derive(salt, b"raft-kv backup 1 parts", key.as_mut());
         let key = UnboundKey::new(&AES_256_GCM, key.as_ref()).expect("a key has 32 bytes");

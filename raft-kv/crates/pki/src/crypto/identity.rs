@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use easy_ext::ext;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, NodeId, Role};
 use x509_parser::oid_registry::OID_X509_SERIALNUMBER;
@@ -188,41 +189,6 @@ impl Credentials {
         authorities.map(|certificates| certificates[0].clone()).collect()
     }
 
-    /// Splits [`chain`](Self::chain) into the node's leaf with its issuers, and the additional
-    /// leaves that contain a member's addresses and host names. The second part may be empty.
-    #[doc(hidden)] // for TLS configuration and certificate renewal
-    pub fn split_chain(&self) -> (&[Vec<u8>], &[Vec<u8>]) {
-        let first_host_leaf =
-            self.chain.iter().skip(1).position(|cert| Identity::from_cert(cert).is_ok());
-        self.chain.split_at(first_host_leaf.map_or(self.chain.len(), |at| at + 1))
-    }
-
-    /// Checks that the leaf is valid at `now`. `renew` is the advice on getting a new certificate
-    /// that goes into the error.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] with the date.
-    #[doc(hidden)] // with advice that only this crate can give
-    pub fn check_date(&self, now: SystemTime, renew: &str) -> Result<(), Rejection> {
-        let Some(leaf) = self.chain.first() else {
-            return reject("there is no certificate in the file");
-        };
-
-        let (from, until) = super::certificate_validity(leaf)?;
-        if now >= until {
-            return reject(format!("it expired on {}; {renew}", super::moment(until).date()));
-        }
-        if now < from {
-            let why = "this machine's clock is behind, or the issuer's clock was ahead; correct \
-                       the clock, or";
-            return reject(format!(
-                "it is not valid before {}: {why} {renew}",
-                super::moment(from).date()
-            ));
-        }
-        Ok(())
-    }
-
     /// Encodes the three PEM files.
     pub fn to_pem(&self) -> PemFiles {
         let blocks = |tag: &str, all: &[Vec<u8>]| -> String {
@@ -267,18 +233,6 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Reads a PEM file with exactly one private key. Returns it as PKCS #8 in DER.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`] if there is none or more than one.
-    #[doc(hidden)] // a part of `from_pem`
-    pub fn key_from_pem(text: &str) -> Result<Vec<u8>, Rejection> {
-        match pem::parse_many(text).unwrap_or_default().as_slice() {
-            [key] if key.tag() == "PRIVATE KEY" => Ok(key.contents().to_vec()),
-            _ => reject("the key file must contain exactly one private key (PKCS #8 in PEM)"),
-        }
-    }
-
     /// Checks that the key belongs to the leaf and that the leaf has a valid identity.
     ///
     /// # Errors
@@ -291,6 +245,54 @@ impl Credentials {
             return reject("the private key belongs to another certificate");
         }
         Ok(identity)
+    }
+}
+
+#[ext(CredentialsExt)]
+#[doc(hidden)]
+pub impl Credentials {
+    /// Splits [`chain`](Self::chain) into the node's leaf with its issuers, and the additional
+    /// leaves that contain a member's addresses and host names. The second part may be empty.
+    fn split_chain(&self) -> (&[Vec<u8>], &[Vec<u8>]) {
+        let first_host_leaf =
+            self.chain.iter().skip(1).position(|cert| Identity::from_cert(cert).is_ok());
+        self.chain.split_at(first_host_leaf.map_or(self.chain.len(), |at| at + 1))
+    }
+
+    /// Checks that the leaf is valid at `now`. `renew` is the advice on getting a new certificate
+    /// that goes into the error.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] with the date.
+    fn check_date(&self, now: SystemTime, renew: &str) -> Result<(), Rejection> {
+        let Some(leaf) = self.chain.first() else {
+            return reject("there is no certificate in the file");
+        };
+
+        let (from, until) = super::certificate_validity(leaf)?;
+        if now >= until {
+            return reject(format!("it expired on {}; {renew}", super::moment(until).date()));
+        }
+        if now < from {
+            let why = "this machine's clock is behind, or the issuer's clock was ahead; correct \
+                       the clock, or";
+            return reject(format!(
+                "it is not valid before {}: {why} {renew}",
+                super::moment(from).date()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Reads a PEM file with exactly one private key. Returns it as PKCS #8 in DER.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if there is none or more than one.
+    fn key_from_pem(text: &str) -> Result<Vec<u8>, Rejection> {
+        match pem::parse_many(text).unwrap_or_default().as_slice() {
+            [key] if key.tag() == "PRIVATE KEY" => Ok(key.contents().to_vec()),
+            _ => reject("the key file must contain exactly one private key (PKCS #8 in PEM)"),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use easy_ext::ext;
 use parking_lot::RwLock;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{DataKey, DataKeyId, SealedSecret, SealingKeys};
@@ -180,32 +181,32 @@ impl UnlockKey {
         Self(DataKey::generate(0).key)
     }
 
-    /// Restores a key from its bytes, which the cluster state stores encrypted.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(|bytes| Self(Zeroizing::new(bytes)))
-    }
-
-    /// The key as bytes. They must be encrypted before they are stored.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn as_bytes(&self) -> &[u8] {
-        self.0.as_ref()
-    }
-
     /// The text form that operators keep.
     pub fn to_text(&self) -> String {
         key_to_text(UNLOCK_PREFIX, &self.0)
     }
+}
+
+#[ext(UnlockKeyExt)]
+#[doc(hidden)]
+pub impl UnlockKey {
+    /// Restores a key from its bytes, which the cluster state stores encrypted.
+    fn from_bytes(bytes: &[u8]) -> Option<UnlockKey> {
+        bytes.try_into().ok().map(|bytes| Self(Zeroizing::new(bytes)))
+    }
+
+    /// The key as bytes. They must be encrypted before they are stored.
+    fn as_bytes(&self) -> &[u8] {
+        self.0.as_ref()
+    }
 
     /// Encrypts a member's key.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn wrap(&self, member_key: &DataKey) -> SealedSecret {
+    fn wrap(&self, member_key: &DataKey) -> SealedSecret {
         DataKey { id: 0, key: self.0.clone() }.seal(WRAPPED, member_key.key.as_ref())
     }
 
     /// Decrypts a member's key; `None` if it was encrypted with another unlock key.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn unwrap(&self, wrapped: &SealedSecret) -> Option<DataKey> {
+    fn unwrap(&self, wrapped: &SealedSecret) -> Option<DataKey> {
         let key = DataKey { id: 0, key: self.0.clone() }.open(WRAPPED, wrapped)?;
         Some(DataKey { id: 0, key: Zeroizing::new(key.as_slice().try_into().ok()?) })
     }

@@ -5,17 +5,17 @@
 //! except that the crypto library generates keys itself. The CA alone decides the content of a
 //! certificate: only the public key is ever taken from a request.
 
-mod backup_key;
+pub(crate) mod backup_key;
 mod custom_root;
-mod identity;
+pub(crate) mod identity;
 mod key_text;
-mod keyring;
+pub(crate) mod keyring;
 mod leaf;
 mod node_key;
 mod possession;
 mod root;
-mod token;
-mod token_proof;
+pub(crate) mod token;
+pub(crate) mod token_proof;
 mod verify;
 
 use std::time::{Duration, SystemTime};

@@ -13,6 +13,7 @@ use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
+use easy_ext::ext;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use rand::RngCore;
@@ -176,10 +177,13 @@ impl ClusterToken {
     pub fn generate() -> Self {
         Self(encode(&rand::random::<[u8; CLUSTER_CHARS * 5 / 8]>()))
     }
+}
 
+#[ext(ClusterTokenExt)]
+#[doc(hidden)]
+pub impl ClusterToken {
     /// The secret that authorizes members to join.
-    #[doc(hidden)] // members send it
-    pub fn secret(&self) -> JoinSecret {
+    fn secret(&self) -> JoinSecret {
         let digest = digest(&SHA256, format!("{CLUSTER_CONTEXT}{}", self.0).as_bytes());
         JoinSecret(digest.as_ref()[..SECRET_BYTES].try_into().expect("a digest is longer"))
     }
@@ -239,10 +243,11 @@ pub enum MemberToken {
     Cluster(ClusterToken),
 }
 
-impl MemberToken {
+#[ext(MemberTokenExt)]
+#[doc(hidden)]
+pub impl MemberToken {
     /// The secret that authorizes the member.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn secret(&self) -> JoinSecret {
+    fn secret(&self) -> JoinSecret {
         match self {
             Self::Join(token) => token.secret.clone(),
             Self::Cluster(token) => token.secret(),

@@ -13,10 +13,12 @@
 
 use aws_lc_rs::hmac;
 use bytes::{Bytes, BytesMut};
+use easy_ext::ext;
 use raft_kv_types::codec::Wire;
 
 use super::keyring::UnlockKey;
 use super::token::JoinSecret;
+use crate::ext::UnlockKeyExt;
 
 /// Separates these MACs from others with the same key.
 const CONTEXT: &[u8] = b"raft-kv token proof 1\0";
@@ -136,23 +138,25 @@ impl Prover for JoinSecret {
 }
 
 impl UnlockKey {
+    fn proof_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.as_bytes())
+    }
+}
+
+#[ext(UnlockProofExt)]
+#[doc(hidden)]
+pub impl UnlockKey {
     /// Proves on the connection with this ID that the connecting node knows this key. The key
     /// itself is never sent, because an attacker with the token can pose as the server.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn prove(&self, session: &TlsSessionId) -> Bytes {
+    fn prove(&self, session: &TlsSessionId) -> Bytes {
         Bytes::copy_from_slice(
             hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref(),
         )
     }
 
     /// Whether `proof` was created with this key and on the connection with this ID.
-    #[doc(hidden)] // for the other crates of raft-kv
-    pub fn verify(&self, session: &TlsSessionId, proof: &[u8]) -> bool {
+    fn verify(&self, session: &TlsSessionId, proof: &[u8]) -> bool {
         hmac::verify(&self.proof_key(), &proven(TokenClaim::Node, session), proof).is_ok()
-    }
-
-    fn proof_key(&self) -> hmac::Key {
-        hmac::Key::new(hmac::HMAC_SHA256, self.as_bytes())
     }
 }
 
@@ -168,6 +172,7 @@ pub fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> By
 mod tests {
     use super::*;
     use crate::crypto::ClusterToken;
+    use crate::ext::ClusterTokenExt;
 
     #[test]
     fn a_proof_is_valid_for_one_claim_on_one_connection() {

@@ -16,6 +16,7 @@ use crate::crypto::{
     Credentials, Identity, JoinToken, RootDigest, check_server_identity, has_alternative_name,
     pinned_root, predecessor_dns_name,
 };
+use crate::ext::CredentialsExt;
 use crate::verify_signatures;
 
 /// The identity that a connecting node expects the listener to have.

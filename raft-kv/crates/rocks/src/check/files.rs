@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle, Severity};
+use raft_kv_consensus::ext::ProblemExt;
 use raft_kv_types::error::StorageFailure;
 
 use super::paced_reader::PacedReader;

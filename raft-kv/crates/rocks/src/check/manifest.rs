@@ -10,6 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle};
+use raft_kv_consensus::ext::ProblemExt;
 
 use super::paced_reader::{PacedReader, masked};
 

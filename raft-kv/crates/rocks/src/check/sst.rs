@@ -15,6 +15,7 @@
 use std::path::Path;
 
 use raft_kv_consensus::check::{CheckAborted, Problem};
+use raft_kv_consensus::ext::ProblemExt;
 
 use super::paced_reader::{PacedReader, masked, word};
 

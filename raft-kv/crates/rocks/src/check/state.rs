@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle, Severity};
+use raft_kv_consensus::ext::ProblemExt;
 use raft_kv_store::StateView;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft_kv_consensus::check::{CheckAborted, Problem, Severity};
+use raft_kv_consensus::ext::ProblemExt;
 use raft_kv_store::tables::{StateBatch, StateStore, Table};
 use raft_kv_types::error::StorageFailure;
 use rand::{RngCore, SeedableRng};

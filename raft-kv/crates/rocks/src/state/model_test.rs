@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use proptest::prelude::*;
+use raft_kv_types::ext::StorageFailureExt;
 use tempfile::TempDir;
 
 use super::tests::{open, write};

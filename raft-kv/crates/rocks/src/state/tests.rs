@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use raft_kv_store::tables::conformance::store_conformance;
+use raft_kv_types::ext::StorageFailureExt;
 use tempfile::TempDir;
 
 use super::*;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse, ProposalResult};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::ext::RollbackPointExt;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
     IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin,

@@ -50,6 +50,7 @@ pub fn ended(host: usize, why: &StopReason, disk_damaged: bool) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use raft_kv_types::error::StorageFailure;
+    use raft_kv_types::ext::StorageFailureExt;
 
     use super::*;
 

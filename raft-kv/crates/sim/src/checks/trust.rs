@@ -401,6 +401,7 @@ impl RotationCheck {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::ext::CertifiedNodeExt;
     use raft_kv_types::time::from_seconds;
     use raft_kv_types::{Role, RotationPhase};
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     Caller, CompareTarget, DeleteRequest, KeyRange, PointChange, PutRequest, RangeRequest,
     Revision, Txn, TxnOp,

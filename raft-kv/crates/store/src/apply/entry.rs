@@ -2,6 +2,7 @@
 //! reverts the changes.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::BackupStatusExt;
 use raft_kv_types::{CommittedEntry, CommittedPayload, ConfChange, ConfState, RequestId};
 
 use super::batch::{ApplyBatch, CurrentCommand, ReadResults};

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use crate::limits::VALUE_READ_BYTES;
 use crate::tables::{Pairs, StateView, Table, Visitor};

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StateClassExt;
 use raft_kv_types::{Effect, Index, Operation, Revision, SnapshotMeta, StateClass, wire_struct};
 
 use crate::mutation;

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{Event, EventKind, Index, LeaseId, RevisionEvents};
 
 use super::records::{Position, RecordChanges, is_archived};

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::KeptCountsExt;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, validate,

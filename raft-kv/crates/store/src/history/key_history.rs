@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::KeyValueExt;
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{

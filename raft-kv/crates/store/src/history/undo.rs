@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::KeptCountsExt;
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{
     DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview,

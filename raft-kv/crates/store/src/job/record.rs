@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::{SecretRollbackExt, StateClassExt};
 use raft_kv_types::{
     Author, Effect, Event, EventKind, Index, JobKind, JobProgress, KeptCounts, KeyRange, LeaseId,
     Operation, PointChange, Revision, SecretRollback, StateClass, wire_enum, wire_struct,

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::{KeyRangeExt, RangeRequestExt};
 use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
 
 use crate::limits::MAX_CACHED_COUNTS;

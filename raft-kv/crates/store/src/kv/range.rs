@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::RangeRequestExt;
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{
     KeyCollector, KeyRange, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision,

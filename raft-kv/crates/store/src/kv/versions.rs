@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StateClassExt;
 use raft_kv_types::{Effect, KeyRange, Operation, Revision, StateClass};
 
 use crate::mutation;

@@ -12,6 +12,7 @@
 
 use raft_kv_types::ClusterVersion;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 
 use crate::members::newer_build;
 use crate::tables::STORE;

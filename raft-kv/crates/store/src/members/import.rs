@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{
     AuthChange, EventKind, KeyValue, LeaseId, Revision, SealedSecret, Term, is_user_key,
 };

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     CertifiedNode, ClusterId, ConfState, MemberKinds, MemberRecord, NodeId, Revision, SnapshotMeta,

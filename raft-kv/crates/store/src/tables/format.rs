@@ -8,6 +8,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Sink, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, StateClass,

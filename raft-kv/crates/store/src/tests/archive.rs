@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv_types::ext::CertifiedNodeExt;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

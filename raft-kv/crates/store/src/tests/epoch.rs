@@ -1,5 +1,7 @@
 //! A new epoch: its only member, the data it keeps, and revisions that are never reused.
 
+use raft_kv_types::ext::CertifiedNodeExt;
+
 use super::*;
 
 const NEW: NodeId = NodeId(70);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raft_kv_types::error::AuthRejection;
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::time::{from_millis, to_millis};
 
 use super::users::{enable, role_add, role_grant, user_add, user_grant};

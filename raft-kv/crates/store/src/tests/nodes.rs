@@ -1,5 +1,7 @@
 //! Which nodes are accepted, and what remains in the state after a node is removed.
 
+use raft_kv_types::ext::CertifiedNodeExt;
+
 use super::*;
 
 const LIFE: i64 = 1000;

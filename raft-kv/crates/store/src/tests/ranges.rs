@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
+use raft_kv_types::ext::StorageFailureExt;
 
 use super::*;
 use crate::count_cache::ScanNotes;

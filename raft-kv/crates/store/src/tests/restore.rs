@@ -1,6 +1,8 @@
 //! Restoring a copy of a state as a new cluster: what is kept, what is removed, and which nodes are
 //! accepted.
 
+use raft_kv_types::ext::CertifiedNodeExt;
+
 use super::*;
 
 const NEW: NodeId = NodeId(70);

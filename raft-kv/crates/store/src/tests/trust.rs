@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::Config;
+use raft_kv_types::ext::CertifiedNodeExt;
 
 use super::*;
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::time::{from_millis, from_seconds, to_seconds, to_seconds_or_max};
 use raft_kv_types::{
     CertifiedNode, EarlierCertificate, KeyDigest, NodeId, NodeStanding, Revocation, Role,

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::ReportedNodeExt;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable,

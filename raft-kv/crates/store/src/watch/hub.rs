@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::ext::KeyRangeExt;
 use raft_kv_types::validate::range_len;
 use raft_kv_types::{Event, Revision, RevisionEvents, WatchBatch, WatchRequest};
 

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use raft_kv_types::ext::KeyValueExt;
 use raft_kv_types::{Event, KeyValue, Revision, RevisionEvents};
 
 /// The changes of all revisions above `floor`, without gaps.

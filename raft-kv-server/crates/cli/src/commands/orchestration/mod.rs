@@ -85,6 +85,7 @@ fn labels_json(labels: &[(String, String)]) -> BTreeMap<&str, &str> {
 #[cfg(test)]
 mod tests {
     use raft_kv::quota::AlarmKind;
+    use raft_kv::serving::NotDoneExt;
     use raft_kv::{Error, NotDone, Rejection, Unknown};
     use raft_kv_server::orchestrator::status;
 

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::StateClassExt;
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{Effect, Operation, Revision, StateClass};
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::ext::SecretRollbackExt;
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::{KeyRange, PointChange, Revision, SecretRollback};
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::RollbackPointExt;
 use raft_kv_types::{KeyRange, PointOrigin, Revision, RollbackPoint, ScheduleStatus};
 
 use crate::apply::error::ApplyError;

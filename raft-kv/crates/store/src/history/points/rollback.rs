@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::ext::{KeptCountsExt, RollbackPointExt, SecretRollbackExt};
 use raft_kv_types::footprint::Footprint;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{

@@ -2,11 +2,11 @@
 
 /// The system allocator fragments the heap of a long-running member, whereas jemalloc keeps its
 /// size stable.
-#[cfg(feature = "jemalloc")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-#[cfg(feature = "jemalloc")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 const _: &str = env!(
     "JEMALLOC_SYS_WITH_MALLOC_CONF",
     "run cargo in the repository: without jemalloc's settings in .cargo/config.toml, \

@@ -31,7 +31,7 @@ pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>> {
     }
 
     let all_vote = async || {
-        let (_, members) = client.members().await?;
+        let members = client.members().await?.body;
         let voters =
             members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64;
         if voters == count {

@@ -250,7 +250,7 @@ async fn await_operations(state: &RunState, operations: u64) {
 async fn leader(cluster: &Cluster, directory: &MemberDirectory) -> Option<usize> {
     let request = async {
         let connection = directory.connect(&directory.all_from(0)).await.ok()?;
-        let (_, info) = connection.info().await.ok()?;
+        let info = connection.info().await.ok()?.body;
         let id = info.leader?.to_string();
         cluster.members().iter().position(|member| member.id == id)
     };

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use raft_kv::history::{HistoryBytes, NewPoint, Retention};
 use raft_kv::serving::limits::{DISK_RESERVE_BYTES, MAX_PAUSE_FLOOR_BYTES};
-use raft_kv::{Client, DeleteRequest, Error, KeyRange, LeaseId, PutRequest, Rejection, Txn, TxnOp};
+use raft_kv::{
+    Client, DeleteRequest, Error, KeyRange, LeaseId, PutRequest, Rejection, Reply, Txn, TxnOp,
+};
 use rand::SeedableRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha8Rng;
@@ -264,7 +266,7 @@ impl Run {
     }
 
     async fn compact(&mut self) -> Result<(), String> {
-        let revision = self.client.info().await.map_err(text)?.0.revision;
+        let revision = self.client.info().await.map_err(text)?.header.revision;
         match self.client.compact(revision, false).await {
             // The cluster may have compacted the history already.
             Ok(_) | Err(Error::Rejected(Rejection::Compacted { .. })) => Ok(()),
@@ -282,7 +284,7 @@ impl Run {
         for member in 0..MEMBERS {
             let has_recovered = async |_: &Client| {
                 let Ok(client) = directory.connect(&[member]).await else { return false };
-                let Ok((_, info)) = client.info().await else { return false };
+                let Ok(Reply { body: info, .. }) = client.info().await else { return false };
                 let has_room = !info.disk_low.contains(&info.member);
                 has_room && !info.learner && client.get("probe").await.is_ok()
             };
@@ -301,8 +303,9 @@ impl Run {
         }
         self.fill(SMALL, &leases).await?;
 
-        let have_expired =
-            async |client: &Client| client.leases().await.is_ok_and(|(_, all)| all.is_empty());
+        let have_expired = async |client: &Client| {
+            client.leases().await.is_ok_and(|Reply { body: all, .. }| all.is_empty())
+        };
         self.wait_for("the leases to expire", DEFAULT_TIMEOUT, have_expired).await?;
         self.await_writes().await
     }

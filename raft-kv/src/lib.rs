@@ -96,7 +96,7 @@ mod threads;
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
-pub use client::{Client, Events, LocalMember, Watch};
+pub use client::{Client, Events, LocalMember, Reply, Watch};
 pub use error::{DataDirError, StartError};
 pub use member::config::{Config, Tuning};
 pub use member::memory::Memory;
@@ -229,7 +229,7 @@ pub mod certificates {
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
 /// use raft_kv::cluster::MemberRole;
 ///
-/// let (_, members) = client.members().await?;
+/// let members = client.members().await?.body;
 /// for member in members.iter().filter(|member| member.role == MemberRole::Voter) {
 ///     println!("{} votes, at {}", member.record.name, member.record.addr);
 /// }
@@ -306,7 +306,7 @@ pub mod history {
 ///     sort_order: SortOrder::Descend,
 ///     ..RangeRequest::prefix("services/").limit(10)
 /// };
-/// let (_, newest) = client.range(request).await?;
+/// let newest = client.range(request).await?.body;
 /// # Ok(())
 /// # }
 /// ```
@@ -339,7 +339,7 @@ pub mod locks {
 ///
 /// ```no_run
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-/// let (header, info) = client.info().await?;
+/// let raft_kv::Reply { header, body: info } = client.info().await?;
 /// println!("{} is at revision {}; the leader is {:?}", info.member, header.revision, info.leader);
 /// # Ok(())
 /// # }
@@ -366,7 +366,7 @@ pub mod monitoring {
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
 /// client.set_quota(Some(8 << 30)).await?;
 ///
-/// let (_, usage) = client.quota().await?;
+/// let usage = client.quota().await?.body;
 /// println!("{} of {:?} bytes are in use", usage.bytes, usage.quota);
 /// # Ok(())
 /// # }

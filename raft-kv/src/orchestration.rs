@@ -150,11 +150,11 @@ impl KeyValueStore for Client {
     async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
         // Do not fall back to streaming, because the member's own tasks must not load an unbounded
         // range into memory.
-        self.send(call::Range(request)).await
+        self.send(call::Range(request)).await.map(Into::into)
     }
 
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
-        Client::txn(self, request).await
+        Client::txn(self, request).await.map(Into::into)
     }
 
     async fn txn_once(
@@ -162,7 +162,7 @@ impl KeyValueStore for Client {
         key: IdempotencyKey,
         request: Txn,
     ) -> Result<(Header, TxnResponse), Error> {
-        Client::txn_once(self, key, request).await
+        Client::txn_once(self, key, request).await.map(Into::into)
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
@@ -171,19 +171,20 @@ impl KeyValueStore for Client {
 
     async fn grant_session_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
         let grant = Command::SessionLeaseGrant { id: 0, ttl: lease_seconds(ttl) };
-        let (_, (id, _)) = self.command_for::<(LeaseId, i64)>(grant).await?;
+        let (id, _) = self.command_for::<(LeaseId, i64)>(grant).await?.body;
         Ok(id)
     }
 
     async fn keep_lease_alive(&self, id: LeaseId) -> Result<(), Error> {
-        let (_, status) = Client::keep_lease_alive(self, id).await?;
+        let status = Client::keep_lease_alive(self, id).await?.body;
         status.remaining.map(drop).ok_or(Rejection::LeaseNotFound { id }.into())
     }
 
     async fn seal_secret(&self, id: &str, plain: Bytes) -> Result<Bytes, Error> {
-        let (_, sealed) = self
+        let sealed = self
             .send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } })
-            .await?;
+            .await?
+            .body;
         sealed.map(|sealed| sealed.bytes).map_err(|why| unexpected(&why))
     }
 
@@ -192,9 +193,10 @@ impl KeyValueStore for Client {
         id: &str,
         sealed: Bytes,
     ) -> Result<Result<Bytes, Unreadable>, Error> {
-        let (_, plain) = self
+        let plain = self
             .send(call::OpenSecret { id: id.into(), sealed: SecretBytes { bytes: sealed } })
-            .await?;
+            .await?
+            .body;
         Ok(plain.map(|plain| plain.bytes))
     }
 }

@@ -25,6 +25,7 @@ use raft_kv_types::{MemberRole, Role};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
+use crate::client::Reply;
 use crate::error::StartError;
 use crate::member::config::{Config, Tuning};
 use crate::node::Node;
@@ -185,8 +186,13 @@ impl TestCluster {
     }
 
     async fn voters(&self) -> usize {
-        let members =
-            self.node(0).client().members().await.map(|(_, members)| members).unwrap_or_default();
+        let members = self
+            .node(0)
+            .client()
+            .members()
+            .await
+            .map(|Reply { body: members, .. }| members)
+            .unwrap_or_default();
         members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }
 }

@@ -235,7 +235,7 @@ impl<'a> Fleet<'a> {
             let (started, _) = self.task_counts()?;
             curve.push((seconds_since(began), started));
             Ok(started >= self.tasks
-                && store.store().range(statuses.clone()).await?.1.count as u64 == services)
+                && store.store().range(statuses.clone()).await?.body.count as u64 == services)
         })
         .await?;
 
@@ -257,7 +257,7 @@ impl<'a> Fleet<'a> {
         let counts = async || -> Result<(i64, u64, f64)> {
             let calls = self.progress("manager", 3)?.iter().map(|manager| manager.calls).sum();
             Ok((
-                store.store().range(RangeRequest::key("idle")).await?.0.revision,
+                store.store().range(RangeRequest::key("idle")).await?.header.revision,
                 calls,
                 self.cpu_seconds()[0],
             ))

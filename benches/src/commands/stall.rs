@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::history::NewPoint;
-use raft_kv::{Client, Node};
+use raft_kv::{Client, Node, Reply};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -84,7 +84,7 @@ pub async fn run(args: Args) -> Result {
         let (changes, measured) = tokio::join!(changes, measured);
         let (done, during) = measured?;
         let (peak, late) = monitor.join().expect("the monitor does not panic");
-        let ((_, done), took) = done?;
+        let (Reply { body: done, .. }, took) = done?;
 
         // The terms reveal elections that retries would hide.
         let terms = nodes.iter().map(|node| node.leadership().borrow().term).collect::<Vec<_>>();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use raft_kv::certificates::credentials_of;
-use raft_kv::{Client, Credentials, KeyRange, KeyValue, RangeRequest};
+use raft_kv::{Client, Credentials, KeyRange, KeyValue, RangeRequest, Reply};
 use raft_kv_grpc::worker_client::channel;
 use serde_json::Value;
 use test_kit::{CommandOutput, LIMIT, Process, free_addr, run};
@@ -106,7 +106,7 @@ async fn read(client: &Client, revision: i64) -> Result<Vec<KeyValue>, String> {
     let response =
         client.range(RangeRequest { revision, ..RangeRequest::new(KeyRange::all()) }).await;
     response
-        .map(|(_, response)| response.kvs)
+        .map(|Reply { body: response, .. }| response.kvs)
         .map_err(|error| format!("the restored cluster: {error}"))
 }
 

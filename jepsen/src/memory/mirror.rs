@@ -88,8 +88,7 @@ impl Mirror {
     /// meantime. Returns a description of the problem, if there is one.
     pub async fn compare(&self, requests: &Requests) -> Result<Option<String>, String> {
         let request = RangeRequest::prefix(self.prefix).keys_only();
-        let (_, stored) =
-            requests.client.range(request).await.map_err(|error| error.to_string())?;
+        let stored = requests.client.range(request).await.map_err(|error| error.to_string())?.body;
         let stored: Vec<(Bytes, i64)> =
             stored.kvs.into_iter().map(|kv| (kv.key, kv.version)).collect();
 

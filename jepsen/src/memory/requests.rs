@@ -127,7 +127,7 @@ impl Requests {
 
     /// Creates as many small files of values as a lightly used member does in five hours.
     pub async fn flush_often(&self) -> Result<(), String> {
-        let (_, members) = self.client.members().await.map_err(text)?;
+        let members = self.client.members().await.map_err(text)?.body;
         let value = random_value(FLUSHED_VALUE_BYTES);
 
         for flush in 0..FLUSHES {
@@ -157,8 +157,8 @@ impl Requests {
         let read = async |number: usize| match number % 4 {
             0 => self.json_range(page(number), PAGE_KEYS).await,
             1 => {
-                let (_, found) =
-                    self.client.range(RangeRequest::new(page(number))).await.map_err(text)?;
+                let found =
+                    self.client.range(RangeRequest::new(page(number))).await.map_err(text)?.body;
                 expect_keys(found.kvs.len(), PAGE_KEYS)
             }
             _ => self.etcd_range(range(page(number)), PAGE_KEYS).await,
@@ -285,8 +285,8 @@ impl Requests {
 
     /// Returns the revision of the point.
     pub async fn create_point(&self) -> Result<Revision, String> {
-        let (_, point) =
-            self.client.create_point(ROLLBACK_POINT, NewPoint::default()).await.map_err(text)?;
+        let point =
+            self.client.create_point(ROLLBACK_POINT, NewPoint::default()).await.map_err(text)?.body;
         Ok(point.revision)
     }
 
@@ -332,13 +332,13 @@ impl Requests {
             .range(RangeRequest::new(KeyRange::key("beat")))
             .await
             .map_err(text)?
-            .0
+            .header
             .revision)
     }
 
     pub async fn count(&self, prefix: &'static str) -> Result<usize, String> {
         let request = RangeRequest::prefix(prefix).count_only();
-        Ok(self.client.range(request).await.map_err(text)?.1.count as usize)
+        Ok(self.client.range(request).await.map_err(text)?.body.count as usize)
     }
 
     async fn await_count(&self, prefix: &'static str, keys: usize) -> Result<(), String> {

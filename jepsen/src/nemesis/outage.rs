@@ -89,7 +89,7 @@ fn change_alarm(
     context.block_on(async {
         let client = context.cluster.connect(&[index]).await?;
         let change = async {
-            let member = client.info().await?.1.member;
+            let member = client.info().await?.body.member;
             client.alarm(request(member, AlarmKind::NoSpace)).await
         };
         change.await.map(drop).map_err(|error| error.to_string())

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_kv::{Client, Compare, Error, Header, Txn, TxnOp, TxnOpResponse};
+use raft_kv::{Client, Compare, Error, Header, Reply, Txn, TxnOp, TxnOpResponse};
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
@@ -71,7 +71,7 @@ async fn execute(
     let keys: Vec<SharedStr> =
         steps.iter().map(key).collect::<BTreeSet<_>>().into_iter().cloned().collect();
     let read = Txn::new().then(keys.iter().map(|key| TxnOp::get(key.to_string())));
-    let (seen, response) = connection.txn(read).await?;
+    let Reply { header: seen, body: response } = connection.txn(read).await?;
 
     let mut compares = Vec::new();
     let mut lists: Vec<Vec<SharedStr>> = Vec::new();
@@ -105,7 +105,7 @@ async fn execute(
 
     let puts = changed.into_iter().map(|at| TxnOp::put(keys[at].to_string(), lists[at].join(" ")));
     let request = Txn::new().when(compares).then(puts);
-    let (header, response) = connection.txn(request).await?;
+    let Reply { header, body: response } = connection.txn(request).await?;
     Ok((header, response.succeeded.then_some(steps)))
 }
 

@@ -184,7 +184,7 @@ impl Administrator {
     async fn write_leased(&mut self) -> Option<i64> {
         let connection = self.client.connection().await?;
         let request = PutRequest::new(KEY, "").with_lease(connection.grant_lease(TTL).await.ok()?);
-        Some(connection.put_with(request).await.ok()?.0.revision)
+        Some(connection.put_with(request).await.ok()?.header.revision)
     }
 
     /// Records the current state, or returns `None` if the records are changing or cannot be read.

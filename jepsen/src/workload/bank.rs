@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::{Client, Compare, Error, Header, KeyValue, RangeRequest, Rejection, Txn, TxnOp};
+use raft_kv::{
+    Client, Compare, Error, Header, KeyValue, RangeRequest, Rejection, Reply, Txn, TxnOp,
+};
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
@@ -90,7 +92,7 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     let reads = [from, to].map(|number| TxnOp::get(account(number)));
     // This read is not recorded in the history; only the transfer is.
     let response = connection.txn(Txn::new().then(reads)).await.ok()?;
-    let accounts: Vec<KeyValue> = response.1.responses.into_iter().filter_map(only).collect();
+    let accounts: Vec<KeyValue> = response.body.responses.into_iter().filter_map(only).collect();
     let [giver, taker] = &accounts[..] else { return None };
 
     let part = (amount(giver) as f64 * part) as i64 + 1;
@@ -124,7 +126,7 @@ async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
     let request = RangeRequest::prefix(BANK).at_revision(revision);
     let invoke = Event::new(Function::Balances);
     let operation = async |connection: Client| match connection.range(request).await {
-        Ok((header, response)) => Ok((header, Some(response))),
+        Ok(Reply { header, body: response }) => Ok((header, Some(response))),
         // The revision has been compacted.
         Err(Error::Rejected(Rejection::Compacted { .. })) => Ok((Header::default(), None)),
         Err(error) => Err(error),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv::{Client, Error, Header, PutRequest, Unknown};
+use raft_kv::{Client, Error, PutRequest, Reply, Unknown};
 use raft_kv_grpc::orchestration_messages::to_error;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -259,10 +259,10 @@ impl RecordingClient {
 
     /// Runs one operation, and records its begin and end events. `answer` adds the response to the
     /// end event, which is returned if the operation succeeded.
-    pub async fn operate<T>(
+    pub async fn operate<T, R: Into<Reply<T>>>(
         &mut self,
         invoke: Event,
-        operation: impl AsyncFnOnce(Client) -> Result<(Header, T), Error>,
+        operation: impl AsyncFnOnce(Client) -> Result<R, Error>,
         answer: impl FnOnce(&mut Event, T),
     ) -> Option<Event> {
         let Some(connection) = self.connection().await else {
@@ -275,8 +275,8 @@ impl RecordingClient {
         self.state.recorder.record(invoke.clone());
 
         let mut end = Event { kind: Kind::Ok, ..invoke };
-        match operation(connection).await {
-            Ok((header, value)) => {
+        match operation(connection).await.map(Into::into) {
+            Ok(Reply { header, body: value }) => {
                 match self.state.directory.find(header.member) {
                     Some(index) => end.node = Some(self.state.directory.name(index).into()),
                     None if header.term > 0 => end.member = Some(header.member.to_string()),

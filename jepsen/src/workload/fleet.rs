@@ -21,7 +21,7 @@ use raft_kv::history::NewPoint;
 use raft_kv::orchestration::{
     Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState, WorkerState,
 };
-use raft_kv::{Client, Error, RangeRequest, Rejection, Role};
+use raft_kv::{Client, Error, RangeRequest, Rejection, Reply, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_types::DESIRED_PREFIX;
@@ -403,7 +403,7 @@ impl Fleet {
                 .range(RangeRequest::key("fleet"))
                 .await
                 .ok()
-                .map(|(header, _)| header.revision);
+                .map(|Reply { header, .. }| header.revision);
             if now.is_none() || now != revision {
                 revision = now;
                 changed = Instant::now();

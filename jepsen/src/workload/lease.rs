@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Error, Header, PutRequest, RangeRequest, Rejection};
+use raft_kv::{Client, Error, Header, PutRequest, RangeRequest, Rejection, Reply};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -78,7 +78,7 @@ fn event(f: Function, lease: i64) -> Event {
 async fn grant(client: &mut RecordingClient, lease: i64, ttl: i64) -> bool {
     let invoke = event(Function::Grant, lease).with_detail(&ttl);
     let operation = async |connection: Client| {
-        let (header, _, ttl) =
+        let Reply { header, body: (_, ttl) } =
             connection.grant_lease_with(lease, Duration::from_secs(ttl.unsigned_abs())).await?;
         Ok((header, ttl.as_secs()))
     };
@@ -95,7 +95,7 @@ async fn attach(client: &mut RecordingClient, lease: i64, number: usize) {
 /// Whether the lease is still alive.
 async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
     let operation = async |connection: Client| match connection.keep_lease_alive(lease).await {
-        Ok((header, status)) => {
+        Ok(Reply { header, body: status }) => {
             Ok((header, status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed())))
         }
         Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => Ok((Header::default(), -1)),

@@ -69,7 +69,7 @@ async fn campaign(client: &mut RecordingClient, lease: i64) -> Option<u64> {
         let won = grpc(election.campaign(request)).await?;
         // As in etcd, the response has the revision of the candidacy, so read the revision of the
         // victory separately.
-        let (header, _) = connection.range(RangeRequest::key(ELECTION)).await?;
+        let header = connection.range(RangeRequest::key(ELECTION)).await?.header;
         Ok((header, won.leader.unwrap_or_default().rev))
     };
     let response = |end: &mut Event, term| end.detail = Some(Detail::new(&term));

@@ -7,8 +7,8 @@
 
 use raft_kv::kv::{SortOrder, SortTarget};
 use raft_kv::{
-    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Txn,
-    TxnOp, TxnOpResponse, TxnResponse,
+    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Reply,
+    Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
 
@@ -155,7 +155,7 @@ async fn range(client: &mut RecordingClient, query: RangeQuery) -> Option<Event>
     let request = request(&query);
     let invoke = Event::new(Function::Range).with_detail(&(&query,));
     let operation = async |connection: Client| match connection.range(request).await {
-        Ok((header, response)) => Ok((header, found(header.revision, response))),
+        Ok(Reply { header, body: response }) => Ok((header, found(header.revision, response))),
         Err(Error::Rejected(Rejection::Compacted { compacted, .. })) => {
             Ok((Header::default(), RangeResult::Compacted(compacted)))
         }

@@ -5,7 +5,7 @@ use raft_kv::auth::{
     hash_password,
 };
 use raft_kv::certificates::{IssuedFor, NodeKey};
-use raft_kv::{Client, Error, Header, KeyRange, Role};
+use raft_kv::{Client, Error, Header, KeyRange, Reply, Role};
 use tokio::task::block_in_place;
 
 use crate::checker::workloads::Records;
@@ -20,7 +20,7 @@ pub const ROTATION: &str = "rotation";
 /// Reads the records. Members and their tokens are left out, because a restore replaces them.
 pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     let mut records = Records::new();
-    let (header, usage) = client.quota().await?;
+    let Reply { header, body: usage } = client.quota().await?;
     records.insert("quota".to_owned(), format!("{:?}", usage.quota));
 
     let trust = client.ca_status().await?;
@@ -47,14 +47,14 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     }
 
     for role in names(client, AuthQuery::Roles).await? {
-        let (_, permissions) = client.query_auth(AuthQuery::Role(role.clone())).await?;
+        let permissions = client.query_auth(AuthQuery::Role(role.clone())).await?.body;
         records.insert(format!("role {role}"), format!("{permissions:?}"));
     }
     Ok((header, records))
 }
 
 async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> {
-    match client.query_auth(query).await?.1 {
+    match client.query_auth(query).await?.body {
         AuthQueryResponse::Names(names) => Ok(names),
         other => unreachable!("the names are {other:?}"),
     }

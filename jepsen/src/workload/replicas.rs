@@ -59,8 +59,9 @@ async fn run(state: RunState) {
 /// which finds members that were unavailable before.
 async fn ask(state: &RunState, member: usize, revision: i64, key: Option<&str>) -> bool {
     let invoke = Event { f: Function::Hash, key: key.map(SharedStr::from), ..Event::default() };
-    let operation =
-        async |connection: Client| Ok((Header::default(), connection.hash_kv(revision).await?.1));
+    let operation = async |connection: Client| {
+        Ok((Header::default(), connection.hash_kv(revision).await?.body))
+    };
     let response = |end: &mut Event, hash: StateHash| {
         end.value = Some(format!("{:08x}", hash.hash).into());
         end.detail = Some(Detail::new(&(hash.revision, hash.compacted)));

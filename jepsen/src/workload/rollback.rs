@@ -138,10 +138,10 @@ async fn draft(client: &mut RecordingClient, value: String) -> Option<i64> {
     let invoke = Event::new(Function::Draft).with_key(key.as_str());
     let operation = async |connection: Client| {
         if delete {
-            return Ok((connection.delete_with(DeleteRequest::key(key)).await?.0, ()));
+            return Ok((connection.delete_with(DeleteRequest::key(key)).await?.header, ()));
         }
         let lease = if leased { connection.grant_lease(TTL).await? } else { 0 };
-        Ok((connection.put_with(PutRequest::new(key, value).with_lease(lease)).await?.0, ()))
+        Ok((connection.put_with(PutRequest::new(key, value).with_lease(lease)).await?.header, ()))
     };
     client.operate(invoke, operation, |_, ()| {}).await?.revision
 }

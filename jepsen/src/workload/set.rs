@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest};
+use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest, Reply};
 
 use super::{RecordingClient, RunState, Runner, Workload};
 use crate::checker::workloads::ELEMENT;
@@ -52,7 +52,7 @@ async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error>
     let mut elements = Vec::new();
     let mut first = None;
     loop {
-        let (header, page) = connection.range(request.clone()).await?;
+        let Reply { header, body: page } = connection.range(request.clone()).await?;
         // Later pages are read at the revision of the first.
         let first_header = first.get_or_insert(header).to_owned();
         elements

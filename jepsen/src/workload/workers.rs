@@ -65,7 +65,7 @@ async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
 async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
     let operation = async |connection: Client| {
         // The header of this read shows the checker that a leader is serving.
-        let (header, _) = connection.range(RangeRequest::key("presence")).await?;
+        let header = connection.range(RangeRequest::key("presence")).await?.header;
         let state = state_of(connection, id).await?;
         Ok((header, matches!(state, WorkerState::Unreachable | WorkerState::Down)))
     };

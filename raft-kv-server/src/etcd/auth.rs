@@ -11,7 +11,7 @@ use raft_kv::auth::{
 };
 use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::serving::{AdminAction, RequestPermit};
-use raft_kv::{Error, Header, KeyRange, LocalMember, Rejection};
+use raft_kv::{Error, KeyRange, LocalMember, Rejection, Reply};
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;
@@ -89,7 +89,7 @@ async fn run_query(
     client: LocalMember,
     query: AuthQuery,
 ) -> Result<(Option<ResponseHeader>, AuthQueryResponse), Status> {
-    let (at, view): (Header, AuthQueryResponse) = client.query_auth(query).await.map_err(status)?;
+    let Reply { header: at, body: view } = client.query_auth(query).await.map_err(status)?;
     Ok((header(at), view))
 }
 
@@ -159,7 +159,8 @@ impl Auth for AuthService {
         // The caller's token may have expired, so it is ignored.
         let client = self.etcd.client_for(&CallerIdentity::of(&request).without_token())?;
         let AuthenticateRequest { name, password } = request.into_inner();
-        let (at, token) = client.authenticate(&name, &password).await.map_err(status)?;
+        let Reply { header: at, body: token } =
+            client.authenticate(&name, &password).await.map_err(status)?;
         Ok(Response::new(AuthenticateResponse { header: header(at), token }))
     }
 

@@ -2,7 +2,7 @@
 
 use raft_kv::cluster::{Member, MemberRecord, MemberRole};
 use raft_kv::serving::AdminAction;
-use raft_kv::{Error, LocalMember, NodeId, Rejection};
+use raft_kv::{Error, LocalMember, NodeId, Rejection, Reply};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -58,7 +58,7 @@ impl Cluster for EtcdApi {
             .await?;
 
         let addr = address(urls)?;
-        let (_, before) = client.members().await.map_err(status)?;
+        let before = client.members().await.map_err(status)?.body;
         let is_new = before.iter().all(|member| member.record.addr != addr);
         let max = self.options().max_learners;
         if is_learner && is_new && self.own_client().waiting_learners().len() >= max {
@@ -67,7 +67,8 @@ impl Cluster for EtcdApi {
 
         // A new member votes only once it has caught up, so unlike in etcd it cannot cost the
         // quorum.
-        let (header, members) = client.add_member(&addr, is_learner).await.map_err(status)?;
+        let Reply { header, body: members } =
+            client.add_member(&addr, is_learner).await.map_err(status)?;
 
         let position = members.iter().position(|member| member.record.addr == addr);
         let members = self.listed(members);
@@ -88,7 +89,8 @@ impl Cluster for EtcdApi {
         let id = NodeId(request.get_ref().id);
         let force = true;
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
-        let (header, members) = client.remove_member(id, force).await.map_err(status)?;
+        let Reply { header, body: members } =
+            client.remove_member(id, force).await.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberRemoveResponse {
             header: convert::header_without_revision(header),
@@ -106,13 +108,13 @@ impl Cluster for EtcdApi {
         let client = self.manager(&request, AdminAction::UpdateMember(wanted)).await?;
 
         let request = request.into_inner();
-        let (_, members) = client.members().await.map_err(status)?;
+        let members = client.members().await.map_err(status)?.body;
         let known = members.into_iter().find(|member| member.record.id == id);
         let member = known.ok_or_else(|| status(Rejection::MemberNotFound { id }.into()))?;
         let addr = address(&request.peer_ur_ls)?;
         let record = MemberRecord { addr, ..member.record };
 
-        let (header, members) = client.update_member(record).await.map_err(status)?;
+        let Reply { header, body: members } = client.update_member(record).await.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberUpdateResponse {
             header: convert::header_without_revision(header),
@@ -132,7 +134,7 @@ impl Cluster for EtcdApi {
             client.local_members().await
         };
 
-        let (header, members) = listed.map_err(status)?;
+        let Reply { header, body: members } = listed.map_err(status)?;
         let members = self.listed(members);
         Ok(Response::new(MemberListResponse {
             header: convert::header_without_revision(header),
@@ -147,7 +149,7 @@ impl Cluster for EtcdApi {
         let id = NodeId(request.get_ref().id);
         let client = self.manager(&request, AdminAction::PromoteMember(id)).await?;
 
-        let (_, members) = client.members().await.map_err(status)?;
+        let members = client.members().await.map_err(status)?.body;
         let is_voter = |member: &Member| member.record.id == id && member.role.votes();
         if members.iter().any(is_voter) {
             return Err(Status::failed_precondition(text::NOT_LEARNER));
@@ -156,12 +158,13 @@ impl Cluster for EtcdApi {
         let is_replica = members
             .iter()
             .any(|member| member.record.id == id && member.role == MemberRole::Replica);
-        let (header, members) = client.promote_member(id).await.map_err(|error| match error {
-            Error::Rejected(Rejection::InvalidMemberChange { .. }) if !is_replica => {
-                Status::failed_precondition(text::LEARNER_NOT_READY)
-            }
-            other => status(other),
-        })?;
+        let Reply { header, body: members } =
+            client.promote_member(id).await.map_err(|error| match error {
+                Error::Rejected(Rejection::InvalidMemberChange { .. }) if !is_replica => {
+                    Status::failed_precondition(text::LEARNER_NOT_READY)
+                }
+                other => status(other),
+            })?;
 
         let members = self.listed(members);
         Ok(Response::new(MemberPromoteResponse {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use raft_kv::locks::{CandidateKey, Election};
 use raft_kv::serving::RequestPermit;
-use raft_kv::{Header, KeyValue};
+use raft_kv::{Header, KeyValue, Reply};
 use raft_kv_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, election_server,
@@ -68,8 +68,10 @@ impl election_server::Election for EtcdApi {
         let budget = self.budget_for(&client);
         let election = Election::new(client, &request.into_inner().name);
         match budget.fetch(leader_bytes, || election.leader()).await.map_err(failed)? {
-            ((header, Some(kv)), permit) => Ok(budget.respond(leader_response(header, kv), permit)),
-            ((_, None), _) => Err(Status::unknown("election: no leader")),
+            (Reply { header, body: Some(kv) }, permit) => {
+                Ok(budget.respond(leader_response(header, kv), permit))
+            }
+            (Reply { body: None, .. }, _) => Err(Status::unknown("election: no leader")),
         }
     }
 
@@ -121,9 +123,10 @@ impl Observer {
             return;
         }
 
-        let held = self.budget.hold((header, Some(kv)), leader_bytes, || self.election.leader());
+        let leader = Reply { header, body: Some(kv) };
+        let held = self.budget.hold(leader, leader_bytes, || self.election.leader());
         let response = match Box::pin(held).await {
-            Ok(((header, leader), permit)) => {
+            Ok((Reply { header, body: leader }, permit)) => {
                 self.reported.store(header.revision, Ordering::Relaxed);
                 let Some(kv) = leader else { return };
                 (Ok(leader_response(header, kv)), permit)
@@ -134,8 +137,8 @@ impl Observer {
     }
 }
 
-fn leader_bytes((_, leader): &(Header, Option<KeyValue>)) -> usize {
-    convert::kvs_bytes(leader)
+fn leader_bytes(leader: &Reply<Option<KeyValue>>) -> usize {
+    convert::kvs_bytes(&leader.body)
 }
 
 fn leader_response(header: Header, kv: KeyValue) -> LeaderResponse {

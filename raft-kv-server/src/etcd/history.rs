@@ -2,12 +2,12 @@
 //! undoes them. This file only converts messages.
 
 use bytes::Bytes;
-use raft_kv::KeyRange;
 use raft_kv::history::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, Moment, UndoRequest,
 };
 use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
+use raft_kv::{KeyRange, Reply};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_service_server::HistoryService;
 use tonic::{Request, Response};
@@ -80,7 +80,7 @@ impl HistoryService for EtcdApi {
             .page(page(message.page));
 
         let read = async {
-            let (header, found) = client.history(request).await.map_err(status)?;
+            let Reply { header, body: found } = client.history(request).await.map_err(status)?;
             Ok(pb::ListChangesResponse {
                 header: convert::header(header),
                 changes: changes(found.changes),
@@ -103,7 +103,7 @@ impl HistoryService for EtcdApi {
             .page(page(message.page));
 
         let read = async {
-            let (header, found) = client.diff(request).await.map_err(status)?;
+            let Reply { header, body: found } = client.diff(request).await.map_err(status)?;
             Ok(pb::DiffHistoryResponse {
                 header: convert::header(header),
                 from: found.from,
@@ -126,7 +126,8 @@ impl HistoryService for EtcdApi {
             UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until);
 
         let read = async {
-            let (header, preview) = client.preview_undo(request).await.map_err(status)?;
+            let Reply { header, body: preview } =
+                client.preview_undo(request).await.map_err(status)?;
             Ok(pb::PreviewUndoResponse {
                 header: convert::header(header),
                 author: preview.by.map(author),
@@ -147,7 +148,7 @@ impl HistoryService for EtcdApi {
         let request =
             UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until);
 
-        let (header, keys) = client.undo(request).await.map_err(status)?;
+        let Reply { header, body: keys } = client.undo(request).await.map_err(status)?;
         Ok(Response::new(pb::UndoResponse { header: convert::header(header), keys }))
     }
 }

@@ -7,7 +7,7 @@ use raft_kv::kv::{RangeChunk, SortOrder, SortTarget};
 use raft_kv::serving::limits::UNCOUNTED_RESPONSE_BYTES;
 use raft_kv::serving::{KeyCollector, RangeRequestExt};
 use raft_kv::{
-    Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
+    Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, Reply, TxnOpResponse, Unknown,
 };
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
@@ -113,7 +113,7 @@ impl KvService {
             client = client.keeping_reservation();
         }
 
-        let (header, response) = client.put_with(request).await.map_err(status)?;
+        let Reply { header, body: response } = client.put_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prev)).await?;
         Ok((convert::put_response(header, response), permit))
     }
@@ -129,7 +129,7 @@ impl KvService {
         let request = convert::delete_request(request)?;
         let client = self.etcd.client_of_sender(sender)?.keeping_reservation();
 
-        let (header, response) = client.delete_with(request).await.map_err(status)?;
+        let Reply { header, body: response } = client.delete_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prevs)).await?;
         Ok((convert::delete_response(header, response), permit))
     }
@@ -146,15 +146,15 @@ impl KvService {
         let client = self.etcd.client_of_sender(sender)?;
 
         if request.is_read_only() {
-            let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
+            let size = |reply: &Reply<raft_kv::TxnResponse>| txn_bytes(&reply.body);
             let budget = self.etcd.budget_for(&client);
             let result = budget.fetch(size, || client.txn(request.clone())).await;
-            let ((header, response), permit) = result.map_err(status)?;
-            return Ok((convert::txn_response(header, response), permit));
+            let (reply, permit) = result.map_err(status)?;
+            return Ok((convert::txn_response(reply.header, reply.body), permit));
         }
 
         let client = client.keeping_reservation();
-        let (header, response) = client.txn(request).await.map_err(status)?;
+        let Reply { header, body: response } = client.txn(request).await.map_err(status)?;
         let permit = self.reserve(&client, txn_bytes(&response)).await?;
         Ok((convert::txn_response(header, response), permit))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use raft_kv::serving::RequestPermit;
 use raft_kv::serving::limits::{LOGIN_TIMEOUT, MAX_RESPONSE_BYTES};
-use raft_kv::{Error, LocalMember, NotDone, Rejection};
+use raft_kv::{Error, LocalMember, NotDone, Rejection, Reply};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -44,7 +44,8 @@ impl Lease for EtcdApi {
 
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(0).unsigned_abs());
-        let (header, id, ttl) = client.grant_lease_with(request.id, ttl).await.map_err(status)?;
+        let Reply { header, body: (id, ttl) } =
+            client.grant_lease_with(request.id, ttl).await.map_err(status)?;
         let ttl = ttl.as_secs().cast_signed();
         let error = String::new();
         Ok(Response::new(LeaseGrantResponse { header: convert::header(header), id, ttl, error }))
@@ -111,7 +112,7 @@ impl Lease for EtcdApi {
         let request = request.into_inner();
 
         let read = async {
-            let (header, lease) =
+            let Reply { header, body: lease } =
                 client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
             Ok(LeaseTimeToLiveResponse {
                 header: convert::header(header),
@@ -131,7 +132,7 @@ impl Lease for EtcdApi {
         let client = self.client_of(&request)?;
         self.reject_on_learner()?;
         let read = || async {
-            let (header, leases) = client.leases().await?;
+            let Reply { header, body: leases } = client.leases().await?;
             let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id }).collect();
             Ok(LeaseLeasesResponse { header: convert::header(header), leases })
         };
@@ -211,7 +212,7 @@ async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, 
         // is read first, so that its revision includes no write made after the renewal.
         let before = client.local_header().map_err(status)?;
         match client.keep_lease_alive(id).await {
-            Ok((header, lease)) => {
+            Ok(Reply { header, body: lease }) => {
                 let header = convert::header(header);
                 let ttl = lease.remaining.unwrap_or_default().as_secs().cast_signed();
                 return Ok(LeaseKeepAliveResponse { header, id, ttl });

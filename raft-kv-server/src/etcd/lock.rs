@@ -34,7 +34,7 @@ impl Lock for EtcdApi {
         }
 
         let delete = DeleteRequest::key(key);
-        let (header, _) = client.delete_with(delete).await.map_err(failed)?;
+        let header = client.delete_with(delete).await.map_err(failed)?.header;
         Ok(Response::new(UnlockResponse { header: convert::header(header) }))
     }
 }

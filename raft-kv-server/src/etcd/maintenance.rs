@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{Stream, stream};
 use raft_kv::quota::AlarmKind;
 use raft_kv::serving::AdminAction;
-use raft_kv::{Error, Header, NodeId, Rejection};
+use raft_kv::{Error, Header, NodeId, Rejection, Reply};
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -79,7 +79,8 @@ impl Maintenance for EtcdApi {
             let alarms = alarms(raised);
             Ok(Response::new(AlarmResponse { header: convert::header(header), alarms }))
         };
-        let (header, before) = client.alarm(StoreAlarm::List(None)).await.map_err(status)?;
+        let Reply { header, body: before } =
+            client.alarm(StoreAlarm::List(None)).await.map_err(status)?;
 
         match (action, kind) {
             (Ok(Action::Get), kind) => response(
@@ -90,8 +91,8 @@ impl Maintenance for EtcdApi {
                     .collect(),
             ),
             (Ok(Action::Activate), Some(kind)) => {
-                let (header, _) =
-                    client.alarm(StoreAlarm::Activate(member, kind)).await.map_err(status)?;
+                let header =
+                    client.alarm(StoreAlarm::Activate(member, kind)).await.map_err(status)?.header;
                 response(header, vec![(member, kind)])
             }
             (Ok(Action::Deactivate), kind) => {
@@ -109,7 +110,7 @@ impl Maintenance for EtcdApi {
                         .alarm(StoreAlarm::Deactivate(*member, *kind))
                         .await
                         .map_err(status)?
-                        .0;
+                        .header;
                 }
                 response(last, cleared)
             }
@@ -120,7 +121,7 @@ impl Maintenance for EtcdApi {
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let client = self.client_of(&request)?;
-        let (header, info) = client.info().await.map_err(status)?;
+        let Reply { header, body: info } = client.info().await.map_err(status)?;
         let alarms = alarms(client.local_alarms().map_err(status)?);
 
         let mut errors: Vec<String> = Vec::new();
@@ -165,13 +166,15 @@ impl Maintenance for EtcdApi {
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
-        let (header, hash) = self.client_of(&request)?.hash_kv(0).await.map_err(status)?;
+        let Reply { header, body: hash } =
+            self.client_of(&request)?.hash_kv(0).await.map_err(status)?;
         Ok(Response::new(HashResponse { header: convert::header(header), hash: hash.hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
         let client = self.client_of(&request)?;
-        let (header, hash) = client.hash_kv(request.get_ref().revision).await.map_err(status)?;
+        let Reply { header, body: hash } =
+            client.hash_kv(request.get_ref().revision).await.map_err(status)?;
         Ok(Response::new(HashKvResponse {
             header: convert::header(header),
             hash: hash.hash,
@@ -203,7 +206,7 @@ impl Maintenance for EtcdApi {
         // Only administrators may learn which member is the leader.
         client.may_perform(AdminAction::MoveLeader(to)).await.map_err(status)?;
 
-        let (_, info) = client.info().await.map_err(status)?;
+        let info = client.info().await.map_err(status)?.body;
         if info.leader != Some(info.member) {
             return Err(Status::failed_precondition(text::NOT_LEADER));
         }

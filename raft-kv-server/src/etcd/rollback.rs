@@ -11,7 +11,7 @@ use raft_kv::history::{
 };
 use raft_kv::serving::limits::RESERVED_PAGE_BYTES;
 use raft_kv::unix_time::{from_millis, to_millis};
-use raft_kv::{Header, LocalMember};
+use raft_kv::{Header, LocalMember, Reply};
 use raft_kv_grpc::raftkv::rollback_service_server::RollbackService;
 use raft_kv_grpc::raftkv::{
     CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference,
@@ -85,7 +85,7 @@ fn all_parts(
     stream::unfold(Some((client, request, budget)), |state| async move {
         let (client, mut request, budget) = state?;
         let held = budget.take(RESERVED_PAGE_BYTES).await;
-        let (header, mut page) = match client.diff(request.clone()).await {
+        let Reply { header, body: mut page } = match client.diff(request.clone()).await {
             Ok(response) => response,
             Err(error) => return Some(((Err(status(error)), BudgetPermit::default()), None)),
         };
@@ -110,7 +110,8 @@ impl RollbackService for EtcdApi {
         let expires = nonzero(expires).map(|millis| from_millis(millis.max(0)));
         let new = NewPoint::default().at(nonzero(revision)).expires(expires).comment(comment);
 
-        let (header, created) = client.create_point(&name, new).await.map_err(status)?;
+        let Reply { header, body: created } =
+            client.create_point(&name, new).await.map_err(status)?;
         Ok(Response::new(CreatePointResponse {
             header: convert::header(header),
             point: Some(point(created)),
@@ -123,7 +124,7 @@ impl RollbackService for EtcdApi {
     ) -> RpcResult<ListPointsResponse> {
         let client = self.client_of(&request)?;
         let read = || async {
-            let (header, list) = client.points().await?;
+            let Reply { header, body: list } = client.points().await?;
             let points = list.points.into_iter().map(point).collect();
             let schedules = list.schedules.into_iter().map(schedule).collect();
             Ok(ListPointsResponse { header: convert::header(header), points, schedules })
@@ -136,7 +137,7 @@ impl RollbackService for EtcdApi {
         request: Request<RemovePointRequest>,
     ) -> RpcResult<RemovePointResponse> {
         let client = self.client_of(&request)?;
-        let (header, removed) =
+        let Reply { header, body: removed } =
             client.remove_point(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemovePointResponse {
             header: convert::header(header),
@@ -180,7 +181,7 @@ impl RollbackService for EtcdApi {
         let client = self.client_of(&request)?;
         let RollBackRequest { point, prefix, keep_secrets } = request.into_inner();
         let secrets = if keep_secrets { SecretRollback::Keep } else { SecretRollback::Check };
-        let (header, done) =
+        let Reply { header, body: done } =
             client.rollback_with(&point, given(prefix), secrets).await.map_err(status)?;
         Ok(Response::new(RollBackResponse {
             header: convert::header(header),

@@ -11,11 +11,11 @@ use http::header;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use raft_kv::Memory;
 use raft_kv::certificates::RotationPhase;
 use raft_kv::monitoring::{Info, JobKind, JobProgress, MemoryUse, TransferCounts};
 use raft_kv::orchestration::{AlertKind, ObjectCounts, TaskState, WorkerState};
 use raft_kv::unix_time::to_seconds;
+use raft_kv::{Memory, Reply};
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -41,7 +41,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         timeout(RAFT_THREAD_TIMEOUT, local.info()),
         timeout(RAFT_THREAD_TIMEOUT, local.metrics())
     );
-    if let Ok(Ok((_, info))) = info {
+    if let Ok(Ok(Reply { body: info, .. })) = info {
         member(&mut registry, &info);
         let help = "Whether this member is a learner that will become a voter";
         gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.is_learner()));

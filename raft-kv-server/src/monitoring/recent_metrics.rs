@@ -70,7 +70,7 @@ impl RecentMetrics {
     }
 
     async fn sample(&self, etcd: &EtcdApi, before: &mut Option<Totals>) -> RoundResult {
-        let (_, info) = etcd.own_client().info().await?;
+        let info = etcd.own_client().info().await?.body;
         let syncs = etcd.own_client().metrics().await?.stages.log_sync.buckets().into();
         let requests = etcd.metrics().rpcs.unary_durations();
         let now = Totals { at: Instant::now(), revision: info.revision, requests, syncs };

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::backup::clocks::agreed_time;
 use crate::backup::incremental::StoredChange;
-use crate::client::Client;
+use crate::client::{Client, Reply};
 use crate::error::BackupError;
 use crate::member::clock::now_millis;
 
@@ -88,9 +88,9 @@ impl Client {
             let is_first_page = reader.request.from.is_none();
             let key_created = if is_first_page { key.map(BackupKey::created) } else { None };
             let before = now_millis();
-            let (header, ArchivedRecords { page, keys, time, needs_key, root }) = self
-                .send(call::ArchivedRecords { page: reader.request.clone(), key_created })
-                .await?;
+            let Reply { header, body: ArchivedRecords { page, keys, time, needs_key, root } } =
+                self.send(call::ArchivedRecords { page: reader.request.clone(), key_created })
+                    .await?;
 
             let position = page.position;
             if let Some(changes) = reader.add(page) {

@@ -266,7 +266,7 @@ impl Client {
             reloaded = archive.reload() => reloaded?,
         }
 
-        let (header, _) = self.range(current_revision_request()).await?;
+        let header = self.range(current_revision_request()).await?.header;
         archive.set_clock(self.agreed_time().await?)?;
 
         // The file to continue. Without one, the archiver makes a full backup.

@@ -7,6 +7,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{AuthChange, AuthQuery, AuthQueryResponse, Header};
 
 use super::client::Client;
+use super::reply::Reply;
 
 impl Client {
     /// Changes users, roles or permissions.
@@ -15,7 +16,7 @@ impl Client {
     /// Returns [`Rejection::Auth`]. The [common errors](Self#errors) for writes also apply. If
     /// cancelled, it may still take effect.
     pub async fn change_auth(&self, change: AuthChange) -> Result<Header, Error> {
-        Ok(self.send(call::Auth(change)).await?.0)
+        Ok(self.send(call::Auth(change)).await?.header)
     }
 
     /// Reads users, roles or permissions.
@@ -23,7 +24,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Auth`]. The [common errors](Self#errors) for reads also apply. Cancel
     /// safe.
-    pub async fn query_auth(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
+    pub async fn query_auth(&self, query: AuthQuery) -> Result<Reply<AuthQueryResponse>, Error> {
         self.send(call::AuthQuery(query)).await
     }
 
@@ -32,12 +33,8 @@ impl Client {
     /// # Errors
     /// Returns [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed). The [common
     /// errors](Self#errors) for reads also apply. Cancel safe.
-    pub async fn authenticate(
-        &self,
-        name: &str,
-        password: &str,
-    ) -> Result<(Header, String), Error> {
+    pub async fn authenticate(&self, name: &str, password: &str) -> Result<Reply<String>, Error> {
         let call = call::Authenticate { name: name.into(), password: password.into() };
-        self.send(call).await.map(|(header, token)| (header, token.0))
+        Ok(self.send(call).await?.map(|token| token.0))
     }
 }

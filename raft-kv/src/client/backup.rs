@@ -94,7 +94,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn retire_archiver(&self) -> Result<Header, Error> {
-        Ok(self.send(call::RecordBackup(BackupReport::ArchiverRetired)).await?.0)
+        Ok(self.send(call::RecordBackup(BackupReport::ArchiverRetired)).await?.header)
     }
 
     /// Returns what a member reports about the current state along with any page of records: its
@@ -103,7 +103,7 @@ impl Client {
     pub(crate) async fn archive_status(&self) -> Result<ArchivedRecords, Error> {
         // No record has changed after the highest index, so the page is empty.
         let page = PageReader::new(Index::MAX).request;
-        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1)
+        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.body)
     }
 
     /// Sends a report. A failure is only logged, because it does not affect the backup itself.

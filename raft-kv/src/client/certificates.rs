@@ -48,7 +48,7 @@ impl Client {
     pub(crate) async fn trust(
         &self,
         call: CaRequest,
-    ) -> Result<(Header, raft_kv_types::CaResponse), Error> {
+    ) -> Result<Reply<raft_kv_types::CaResponse>, Error> {
         self.send(call::Trust(call)).await
     }
 
@@ -208,7 +208,7 @@ impl Client {
         request: Bytes,
     ) -> Result<(Vec<Bytes>, Vec<Bytes>), Error> {
         let call = call::IssueCertificate { name: name.into(), role, issued_for, request };
-        Ok(self.send(call).await?.1)
+        Ok(self.send(call).await?.body)
     }
 
     /// Returns the join tokens with their IDs, but without their secrets.

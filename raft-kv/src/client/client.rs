@@ -27,6 +27,7 @@ use tokio::time::timeout;
 
 use super::events::Events;
 use super::range_stream::RangeStream;
+use super::reply::Reply;
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::internal_limits;
@@ -59,14 +60,14 @@ pub(crate) enum ClientBackend {
 ///
 /// client.put("services/web", "replicas=3").await?;
 /// let web = client.get("services/web").await?.expect("just written");
-/// let (header, first) = client.range(RangeRequest::prefix("services/").limit(10)).await?;
-/// println!("{} of {} services at revision {}", first.kvs.len(), first.count, header.revision);
+/// let reply = client.range(RangeRequest::prefix("services/").limit(10)).await?;
+/// println!("{} services at revision {}", reply.body.count, reply.header.revision);
 ///
 /// // Update the key only if nobody has changed it since it was read.
 /// let txn = Txn::new()
 ///     .when([Compare::mod_revision("services/web").equals(web.mod_revision)])
 ///     .then([TxnOp::put("services/web", "replicas=5")]);
-/// let (_, done) = client.txn(txn).await?;
+/// let done = client.txn(txn).await?.body;
 /// println!("changed: {}", done.succeeded);
 ///
 /// // This key is deleted unless its lease is renewed within ten seconds.
@@ -262,8 +263,8 @@ impl Client {
     }
 
     /// Sends a request and returns the content of its response.
-    pub(crate) async fn send<C: Call>(&self, request: C) -> Result<(Header, C::Response), Error> {
-        content_of(self.call(request.into()).await)
+    pub(crate) async fn send<C: Call>(&self, request: C) -> Result<Reply<C::Response>, Error> {
+        content_of(self.call(request.into()).await).map(Reply::from)
     }
 
     /// Sends a request and waits for its single response. The other methods are typed versions of
@@ -325,7 +326,7 @@ impl Client {
         value: impl AsRef<[u8]>,
     ) -> Result<Revision, Error> {
         let request = PutRequest::new(bytes(key), bytes(value));
-        Ok(self.put_with(request).await?.0.revision)
+        Ok(self.put_with(request).await?.header.revision)
     }
 
     /// Returns a key with its value and revisions, or `None` if it does not exist. The read is
@@ -334,7 +335,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>, Error> {
-        let (_, response) = self.range(RangeRequest::key(bytes(key))).await?;
+        let response = self.range(RangeRequest::key(bytes(key))).await?.body;
         Ok(response.kvs.into_iter().next())
     }
 
@@ -344,7 +345,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn get_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
-        Ok(self.range(RangeRequest::prefix(bytes(prefix))).await?.1.kvs)
+        Ok(self.range(RangeRequest::prefix(bytes(prefix))).await?.body.kvs)
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -352,7 +353,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for writes. If cancelled, it may still take effect.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        Ok(self.delete_with(DeleteRequest::key(bytes(key))).await?.1.deleted > 0)
+        Ok(self.delete_with(DeleteRequest::key(bytes(key))).await?.body.deleted > 0)
     }
 
     /// Watches one key for future changes.
@@ -389,7 +390,7 @@ impl Client {
     /// [`Rejection::ResponseTooLarge`] for a sorted or filtered range above
     /// [`MAX_RESPONSE_BYTES`](crate::limits::MAX_RESPONSE_BYTES). The [common errors](Self#errors)
     /// for reads also apply. Cancel safe.
-    pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
+    pub async fn range(&self, request: RangeRequest) -> Result<Reply<RangeResponse>, Error> {
         match self.send(call::Range(request.clone())).await {
             Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
                 if request.comes_in_order() =>
@@ -441,14 +442,14 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Auth`] without permission to read the prefix. The [common
     /// errors](Self#errors) for reads also apply. Cancel safe.
-    pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
+    pub async fn tree(&self, request: TreeRequest) -> Result<Reply<TreePage>, Error> {
         self.send(call::Tree(request)).await
     }
 
     /// Sends a command whose result has no content of interest.
     pub(crate) async fn command(&self, command: Command) -> Result<Header, Error> {
         let request = call::Command { command, idempotency_key: None, reason: String::new() };
-        let (header, _) = self.send(request).await?;
+        let header = self.send(request).await?.header;
         Ok(header)
     }
 
@@ -456,9 +457,9 @@ impl Client {
     pub(crate) async fn command_for<T: FromResponse>(
         &self,
         command: Command,
-    ) -> Result<(Header, T), Error> {
+    ) -> Result<Reply<T>, Error> {
         let request = Request::Command { command, idempotency_key: None, reason: String::new() };
-        content_of(self.call(request).await)
+        content_of(self.call(request).await).map(Reply::from)
     }
 
     /// Runs a transaction at most once for each [`IdempotencyKey`]. If you repeat the call, it
@@ -475,10 +476,11 @@ impl Client {
         &self,
         id: IdempotencyKey,
         request: Txn,
-    ) -> Result<(Header, TxnResponse), Error> {
+    ) -> Result<Reply<TxnResponse>, Error> {
         let command = Command::Txn(request);
         let reason = String::new();
         content_of(self.call(Request::Command { command, idempotency_key: Some(id), reason }).await)
+            .map(Reply::from)
     }
 
     /// Writes a key, with options.
@@ -487,7 +489,7 @@ impl Client {
     /// Returns [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or
     /// `ignore_lease`, exceeded size limits. The [common errors](Self#errors) for writes also
     /// apply. If cancelled, it may still take effect.
-    pub async fn put_with(&self, request: PutRequest) -> Result<(Header, PutResponse), Error> {
+    pub async fn put_with(&self, request: PutRequest) -> Result<Reply<PutResponse>, Error> {
         self.command_for(Command::Put(request)).await
     }
 
@@ -498,7 +500,7 @@ impl Client {
     pub async fn delete_with(
         &self,
         request: DeleteRequest,
-    ) -> Result<(Header, DeleteResponse), Error> {
+    ) -> Result<Reply<DeleteResponse>, Error> {
         self.command_for(Command::Delete(request)).await
     }
 
@@ -509,7 +511,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::DuplicateKey`], exceeded limits. The [common errors](Self#errors) for
     /// writes also apply. If cancelled, it may still take effect.
-    pub async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    pub async fn txn(&self, request: Txn) -> Result<Reply<TxnResponse>, Error> {
         if request.is_read_only() {
             return self.send(call::ReadTxn(request)).await;
         }
@@ -523,7 +525,7 @@ impl Client {
     /// Returns [`Rejection::Compacted`] or [`Rejection::FutureRevision`]. The [common
     /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
-        Ok(self.send(call::Compact { revision, physical }).await?.0)
+        Ok(self.send(call::Compact { revision, physical }).await?.header)
     }
 
     /// Removes a [fence](crate::orchestration::Fence) that was acquired with a wrong term.
@@ -535,7 +537,7 @@ impl Client {
     /// [`Rejection::Auth`](crate::Rejection::Auth) unless the caller is an administrator. The
     /// [common errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
     pub async fn reset_fence(&self, name: &str) -> Result<Header, Error> {
-        Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.0)
+        Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.header)
     }
 
     /// Watches keys, with all options. The changes arrive grouped by revision; see also

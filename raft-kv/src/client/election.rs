@@ -17,6 +17,7 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
+use super::reply::Reply;
 use super::watch::Watch;
 use crate::threads::request_permit::RequestPermit;
 
@@ -122,7 +123,7 @@ impl Election {
             ..key.if_unchanged(TxnOp::Put(put))
         };
         let send = |client: Client, request| async move { client.txn(request).await };
-        let (header, mut response) = self.with_current_auth(request, send).await?;
+        let Reply { header, body: mut response } = self.with_current_auth(request, send).await?;
 
         let earlier = match response.responses.pop() {
             Some(TxnOpResponse::Range(range)) => range.kvs.into_iter().next(),
@@ -144,7 +145,7 @@ impl Election {
     ///
     /// # Errors
     /// Only the [common errors](Client#errors) for reads.
-    pub async fn leader(&self) -> Result<(Header, Option<KeyValue>), Error> {
+    pub async fn leader(&self) -> Result<Reply<Option<KeyValue>>, Error> {
         self.first_key(self.by_age(SortOrder::Ascend)).await
     }
 
@@ -160,7 +161,7 @@ impl Election {
     where
         F: Future<Output = ()>,
     {
-        let (mut header, mut leader) = self.leader().await?;
+        let Reply { mut header, body: mut leader } = self.leader().await?;
         loop {
             let has_leader = leader.is_some();
             // Without a leader, any new key ends the watch, and the leader is looked up again.
@@ -187,7 +188,7 @@ impl Election {
                     }
                 }
             }
-            (header, leader) = self.leader().await?;
+            Reply { header, body: leader } = self.leader().await?;
         }
     }
 
@@ -198,10 +199,12 @@ impl Election {
         RangeRequest { limit: 1, sort_order, sort_target, ..RangeRequest::new(range) }
     }
 
-    async fn first_key(&self, request: RangeRequest) -> Result<(Header, Option<KeyValue>), Error> {
+    async fn first_key(&self, request: RangeRequest) -> Result<Reply<Option<KeyValue>>, Error> {
         let send = |client: Client, request| async move { client.range(request).await };
-        let (header, response) = self.with_current_auth(request, send).await?;
-        Ok((header, response.kvs.into_iter().next()))
+        Ok(self
+            .with_current_auth(request, send)
+            .await?
+            .map(|response| response.kvs.into_iter().next()))
     }
 
     async fn watch_after(&self, read: Header, request: WatchRequest) -> Result<Watch, Error> {
@@ -240,7 +243,8 @@ impl CandidateKey {
     pub async fn proclaim(&self, client: &Client, value: Bytes) -> Result<Option<Header>, Error> {
         let put =
             PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
-        let (header, response) = client.txn(self.if_unchanged(TxnOp::Put(put))).await?;
+        let Reply { header, body: response } =
+            client.txn(self.if_unchanged(TxnOp::Put(put))).await?;
         Ok(response.succeeded.then_some(header))
     }
 
@@ -249,7 +253,7 @@ impl CandidateKey {
     /// # Errors
     /// Only the [common errors](Client#errors) for writes.
     pub async fn resign(&self, client: &Client) -> Result<Header, Error> {
-        Ok(client.txn(self.delete()).await?.0)
+        Ok(client.txn(self.delete()).await?.header)
     }
 
     fn delete(&self) -> Txn {
@@ -282,14 +286,17 @@ impl Candidate {
         let next_older =
             RangeRequest { max_create_revision: key.created - 1, keys_only: true, ..newest };
 
-        while let (header, Some(older)) = election.first_key(next_older.clone()).await? {
+        while let Reply { header, body: Some(older) } =
+            election.first_key(next_older.clone()).await?
+        {
             let deletes = WatchRequest { no_put: true, ..WatchRequest::key(older.key) };
             let mut watch = election.watch_after(header, deletes).await?;
             // Any other batch is either the deletion, or a compaction that may have hidden it.
             while let Some(WatchBatch::Progress(_)) = watch.next().await? {}
         }
 
-        let (header, own) = election.first_key(RangeRequest::key(key.key.clone())).await?;
+        let Reply { header, body: own } =
+            election.first_key(RangeRequest::key(key.key.clone())).await?;
         Ok(own.is_some_and(|kv| kv.create_revision == key.created).then_some(header))
     }
 

@@ -7,11 +7,10 @@ use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{
-    DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest,
-};
+use raft_kv_types::{DiffPage, DiffRequest, HistoryPage, HistoryRequest, UndoPreview, UndoRequest};
 
 use super::client::Client;
+use super::reply::Reply;
 
 impl Client {
     /// Returns this client with a reason, which is recorded together with the author of each change
@@ -42,7 +41,8 @@ impl Client {
     /// # use raft_kv::history::HistoryRequest;
     /// # use raft_kv::{Client, KeyRange};
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
-    /// let (_, page) = client.history(HistoryRequest::new(KeyRange::key("services/web")).limit(10)).await?;
+    /// let request = HistoryRequest::new(KeyRange::key("services/web")).limit(10);
+    /// let page = client.history(request).await?.body;
     /// for change in page.changes {
     ///     if let (None, Some(by)) = (change.new, change.by) {
     ///         println!("deleted in revision {} by {}", change.revision, by.author);
@@ -56,7 +56,7 @@ impl Client {
     /// Returns [`Rejection::Auth`] without permission to read the range, and
     /// [`Rejection::FutureRevision`] if a revision does not exist yet. The
     /// [common errors](Self#errors) for reads also apply. Cancel safe.
-    pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
+    pub async fn history(&self, request: HistoryRequest) -> Result<Reply<HistoryPage>, Error> {
         self.send(call::History(request)).await
     }
 
@@ -69,7 +69,7 @@ impl Client {
     /// cannot be read, returns [`Rejection::Compacted`], [`Rejection::FutureRevision`],
     /// [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`]. The [common errors](Self#errors)
     /// for reads also apply. Cancel safe.
-    pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
+    pub async fn diff(&self, request: DiffRequest) -> Result<Reply<DiffPage>, Error> {
         self.send(call::Diff(request)).await
     }
 
@@ -78,8 +78,8 @@ impl Client {
     ///
     /// # Errors
     /// The same as for [`undo`](Self::undo), except for conflicts. Cancel safe.
-    pub async fn preview_undo(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
-        self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
+    pub async fn preview_undo(&self, request: UndoRequest) -> Result<Reply<UndoPreview>, Error> {
+        Ok(self.send(call::UndoPreview(request)).await?.map(|preview| *preview))
     }
 
     /// Reverts a revision by restoring the previous value of each key that it changed. Returns the
@@ -108,7 +108,7 @@ impl Client {
     ///
     /// The [common errors](Self#errors) for writes also apply. If cancelled, it may still take
     /// effect.
-    pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
+    pub async fn undo(&self, request: UndoRequest) -> Result<Reply<u64>, Error> {
         self.command_for(Command::undo(request)).await
     }
 }

@@ -11,6 +11,7 @@ use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{Header, LeaseId, LeaseStatus};
 
 use super::client::Client;
+use super::reply::Reply;
 
 impl Client {
     /// Grants a lease that expires `ttl` after its last renewal. When it expires, its keys are
@@ -20,7 +21,8 @@ impl Client {
     /// The same errors as [`grant_lease_with`](Self::grant_lease_with). If cancelled, it may still
     /// take effect.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Ok(self.grant_lease_with(0, ttl).await?.1)
+        let (id, _) = self.grant_lease_with(0, ttl).await?.body;
+        Ok(id)
     }
 
     /// Grants a lease with the given ID, or with a new ID if `id` is 0. Returns the ID and the
@@ -34,10 +36,10 @@ impl Client {
         &self,
         id: LeaseId,
         ttl: Duration,
-    ) -> Result<(Header, LeaseId, Duration), Error> {
+    ) -> Result<Reply<(LeaseId, Duration)>, Error> {
         let grant = Command::LeaseGrant { id, ttl: lease_seconds(ttl) };
-        let (header, (id, ttl)) = self.command_for::<(LeaseId, i64)>(grant).await?;
-        Ok((header, id, Duration::from_secs(ttl.unsigned_abs())))
+        let granted = self.command_for::<(LeaseId, i64)>(grant).await?;
+        Ok(granted.map(|(id, ttl)| (id, Duration::from_secs(ttl.unsigned_abs()))))
     }
 
     /// Revokes a lease and deletes its keys in one revision.
@@ -54,7 +56,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::LeaseNotFound`]. The [common errors](Self#errors) for writes also
     /// apply. If cancelled, it may still take effect.
-    pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
+    pub async fn keep_lease_alive(&self, id: LeaseId) -> Result<Reply<LeaseStatus>, Error> {
         self.send(call::LeaseKeepAlive(id)).await
     }
 
@@ -67,7 +69,7 @@ impl Client {
         &self,
         id: LeaseId,
         keys: bool,
-    ) -> Result<(Header, LeaseStatus), Error> {
+    ) -> Result<Reply<LeaseStatus>, Error> {
         self.send(call::LeaseTimeToLive { id, keys }).await
     }
 
@@ -77,8 +79,11 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn leases(&self) -> Result<(Header, Vec<(LeaseId, Duration)>), Error> {
-        let (header, leases) = self.send(call::Leases).await?;
-        Ok((header, leases.into_iter().map(|(id, ttl)| (id, Duration::from_secs(ttl))).collect()))
+    pub async fn leases(&self) -> Result<Reply<Vec<(LeaseId, Duration)>>, Error> {
+        let in_seconds = |(id, ttl)| (id, Duration::from_secs(ttl));
+        Ok(self
+            .send(call::Leases)
+            .await?
+            .map(|leases| leases.into_iter().map(in_seconds).collect()))
     }
 }

@@ -10,13 +10,14 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
+use super::reply::Reply;
 
 impl Client {
     /// Returns the members of the cluster.
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn members(&self) -> Result<(Header, Vec<Member>), Error> {
+    pub async fn members(&self) -> Result<Reply<Vec<Member>>, Error> {
         self.send(call::Members).await
     }
 
@@ -25,7 +26,7 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn local_members(&self) -> Result<(Header, Vec<Member>), Error> {
+    pub async fn local_members(&self) -> Result<Reply<Vec<Member>>, Error> {
         self.send(call::LocalMembers).await
     }
 
@@ -34,10 +35,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::MemberNotFound`] or [`Rejection::MemberConflict`]. The [common
     /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
-    pub async fn update_member(
-        &self,
-        record: MemberRecord,
-    ) -> Result<(Header, Vec<Member>), Error> {
+    pub async fn update_member(&self, record: MemberRecord) -> Result<Reply<Vec<Member>>, Error> {
         self.send(call::MemberUpdate(record)).await
     }
 
@@ -53,7 +51,7 @@ impl Client {
         &self,
         addr: impl Into<String>,
         is_learner: bool,
-    ) -> Result<(Header, Vec<Member>), Error> {
+    ) -> Result<Reply<Vec<Member>>, Error> {
         self.send(call::MemberAdd { addr: addr.into(), is_learner }).await
     }
 
@@ -63,7 +61,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::MemberNotFound`] or [`Rejection::InvalidMemberChange`]. The [common
     /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
-    pub async fn promote_member(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
+    pub async fn promote_member(&self, id: NodeId) -> Result<Reply<Vec<Member>>, Error> {
         self.send(call::MemberPromote(id)).await
     }
 
@@ -77,7 +75,7 @@ impl Client {
         &self,
         id: NodeId,
         force: bool,
-    ) -> Result<(Header, Vec<Member>), Error> {
+    ) -> Result<Reply<Vec<Member>>, Error> {
         let call = call::MemberRemove { id, force };
         self.send(call).await
     }
@@ -89,15 +87,15 @@ impl Client {
     /// Returns [`Rejection::InvalidMemberChange`]. The [common errors](Self#errors) for writes also
     /// apply. If cancelled, it may still take effect.
     pub async fn move_leader(&self, to: Option<NodeId>) -> Result<Header, Error> {
-        Ok(self.send(call::MoveLeader(to)).await?.0)
+        Ok(self.send(call::MoveLeader(to)).await?.header)
     }
 
     /// Returns the status of the responding member, and its view of the cluster.
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn info(&self) -> Result<(Header, Info), Error> {
-        self.send(call::Info).await.map(|(header, info)| (header, *info))
+    pub async fn info(&self) -> Result<Reply<Info>, Error> {
+        Ok(self.send(call::Info).await?.map(|info| *info))
     }
 
     /// Returns the cluster's active alerts, with the critical ones first.
@@ -109,7 +107,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn alerts(&self) -> Result<Vec<Alert>, Error> {
-        Ok(self.send(call::Alerts).await?.1)
+        Ok(self.send(call::Alerts).await?.body)
     }
 
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
@@ -119,7 +117,7 @@ impl Client {
     pub async fn alarm(
         &self,
         request: AlarmRequest,
-    ) -> Result<(Header, Vec<(NodeId, AlarmKind)>), Error> {
+    ) -> Result<Reply<Vec<(NodeId, AlarmKind)>>, Error> {
         self.send(call::Alarm(request)).await
     }
 
@@ -129,7 +127,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Compacted`] or [`Rejection::FutureRevision`]. The [common
     /// errors](Self#errors) for reads also apply. Cancel safe.
-    pub async fn hash_kv(&self, revision: Revision) -> Result<(Header, StateHash), Error> {
+    pub async fn hash_kv(&self, revision: Revision) -> Result<Reply<StateHash>, Error> {
         self.send(call::HashKv(revision)).await
     }
 }

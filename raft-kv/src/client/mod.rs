@@ -16,6 +16,7 @@ mod members;
 mod node_certificates;
 mod quota;
 mod range_stream;
+mod reply;
 mod rollback_points;
 #[cfg(any(test, feature = "serving"))]
 mod server_support;
@@ -30,6 +31,7 @@ pub use election::{Candidate, CandidateKey, Election};
 pub use events::Events;
 pub use local_member::LocalMember;
 pub use range_stream::RangeStream;
+pub use reply::Reply;
 pub use rollback_points::NewPoint;
 #[cfg(any(test, feature = "serving"))]
 pub use server_support::AdminAction;

@@ -4,16 +4,17 @@ use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Header, HistoryUsage, QuotaRequest, Retention, Usage};
+use raft_kv_types::{HistoryUsage, QuotaRequest, Retention, Usage};
 
 use super::client::Client;
+use super::reply::Reply;
 
 impl Client {
     /// Returns the total size of the live keys and values, and the quota.
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn quota(&self) -> Result<(Header, Usage), Error> {
+    pub async fn quota(&self) -> Result<Reply<Usage>, Error> {
         self.send(call::Quota(QuotaRequest::Show)).await
     }
 
@@ -23,7 +24,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-    /// let (_, usage) = client.set_quota(Some(16 << 30)).await?;
+    /// let usage = client.set_quota(Some(16 << 30)).await?.body;
     /// println!("{} of {:?} bytes", usage.bytes, usage.quota);
     /// # Ok(())
     /// # }
@@ -32,7 +33,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Invalid`] for 0. The [common errors](Self#errors) for writes also
     /// apply. If cancelled, it may still take effect.
-    pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
+    pub async fn set_quota(&self, bytes: Option<u64>) -> Result<Reply<Usage>, Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
 
@@ -40,7 +41,7 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn retention(&self) -> Result<(Header, HistoryUsage), Error> {
+    pub async fn retention(&self) -> Result<Reply<HistoryUsage>, Error> {
         self.send(call::HistoryLimits(None)).await
     }
 
@@ -57,10 +58,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::Invalid`] for a limit that is too small. The [common
     /// errors](Self#errors) for writes also apply. If cancelled, it may still take effect.
-    pub async fn set_retention(
-        &self,
-        retention: Retention,
-    ) -> Result<(Header, HistoryUsage), Error> {
+    pub async fn set_retention(&self, retention: Retention) -> Result<Reply<HistoryUsage>, Error> {
         self.send(call::HistoryLimits(Some(retention))).await
     }
 }

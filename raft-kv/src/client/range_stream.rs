@@ -6,8 +6,9 @@ use std::time::Duration;
 use raft_kv_formats::messages::Request;
 use raft_kv_store::count_cache::range_after;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
+use raft_kv_types::{KeyRange, KeyValue, RangeRequest, RangeResponse};
 
+use super::reply::Reply;
 use crate::requests::handlers::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
 use raft_kv_remote::connection::RemoteConnection;
 use raft_kv_remote::outgoing::content_of;
@@ -41,7 +42,7 @@ impl RangeStream {
             keys_only: true,
             ..request.clone()
         };
-        let (header, _) = range(&remote, first, timeout).await?;
+        let header = range(&remote, first, timeout).await?.header;
 
         let mut cursor = RangeCursor::new(request, header);
         // Another member may serve the next part and may not have the revision yet.
@@ -86,14 +87,14 @@ impl RangeStream {
     }
 
     /// Reads all chunks, and combines them into one response.
-    pub(super) async fn read_to_end(mut self) -> Result<(Header, RangeResponse), Error> {
+    pub(super) async fn read_to_end(mut self) -> Result<Reply<RangeResponse>, Error> {
         let mut kvs = Vec::new();
         loop {
             let RangeChunk { header, response, last } =
                 self.next().await?.expect("a range ends with its last part");
             kvs.extend(response.kvs);
             if last {
-                return Ok((header, RangeResponse { kvs, ..response }));
+                return Ok(Reply { header, body: RangeResponse { kvs, ..response } });
             }
         }
     }
@@ -112,7 +113,9 @@ impl RangeStream {
                 Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => {
                     limit = (limit / 8).max(1);
                 }
-                answered => return answered.map(|(_, found)| (found.kvs, found.more)),
+                answered => {
+                    return answered.map(|Reply { body: found, .. }| (found.kvs, found.more));
+                }
             }
         }
     }
@@ -123,7 +126,7 @@ impl RangeStream {
         match &self.source {
             RangeSource::Local(local) => local.count(request).await,
             RangeSource::Remote(remote, timeout) => {
-                Ok(range(remote, request, *timeout).await?.1.count)
+                Ok(range(remote, request, *timeout).await?.body.count)
             }
         }
     }
@@ -133,6 +136,6 @@ async fn range(
     remote: &RemoteConnection,
     request: RangeRequest,
     timeout: Duration,
-) -> Result<(Header, RangeResponse), Error> {
-    content_of(remote.call(Request::Range(request), timeout).await)
+) -> Result<Reply<RangeResponse>, Error> {
+    content_of(remote.call(Request::Range(request), timeout).await).map(Reply::from)
 }

@@ -15,6 +15,7 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
+use super::reply::Reply;
 use crate::internal_limits::ROLLBACK_TIMEOUT;
 
 /// The options for [`Client::create_point`].
@@ -46,7 +47,7 @@ impl Client {
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
     /// client.create_point("before-upgrade", NewPoint::default()).await?;
     /// // … and if it went wrong:
-    /// let (_, done) = client.rollback("before-upgrade", None).await?;
+    /// let done = client.rollback("before-upgrade", None).await?.body;
     /// println!("{} keys restored; to undo, roll back to {:?}", done.events, done.undo);
     /// # Ok(())
     /// # }
@@ -61,7 +62,7 @@ impl Client {
         &self,
         name: &str,
         new: NewPoint,
-    ) -> Result<(Header, RollbackPoint), Error> {
+    ) -> Result<Reply<RollbackPoint>, Error> {
         let NewPoint { at, expires, comment } = new;
         let expires = expires.map(to_millis);
 
@@ -81,7 +82,7 @@ impl Client {
     /// # Errors
     /// Returns [`Rejection::ObjectNotFound`] for an unknown name. The [common errors](Self#errors)
     /// for writes also apply. If cancelled, it may still take effect.
-    pub async fn remove_point(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
+    pub async fn remove_point(&self, name: &str) -> Result<Reply<RollbackPoint>, Error> {
         let change = PointChange::Remove { name: name.to_owned() };
         self.command_for(Command::Point(change)).await
     }
@@ -90,7 +91,7 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
-    pub async fn points(&self) -> Result<(Header, PointList), Error> {
+    pub async fn points(&self) -> Result<Reply<PointList>, Error> {
         self.send(call::Points).await
     }
 
@@ -133,7 +134,7 @@ impl Client {
         &self,
         point: &str,
         prefix: Option<Bytes>,
-    ) -> Result<(Header, RollbackResult), Error> {
+    ) -> Result<Reply<RollbackResult>, Error> {
         self.rollback_with(point, prefix, SecretRollback::Check).await
     }
 
@@ -147,7 +148,7 @@ impl Client {
         point: &str,
         prefix: Option<Bytes>,
         secrets: SecretRollback,
-    ) -> Result<(Header, RollbackResult), Error> {
+    ) -> Result<Reply<RollbackResult>, Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
         let point = point.to_owned();
         // The member fills in the author and the time.
@@ -174,7 +175,7 @@ impl Client {
         secrets: SecretRollback,
     ) -> Result<Header, Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
-        let (header, ()) =
+        let Reply { header, body: () } =
             client.send(call::RollbackCheck { point: point.to_owned(), prefix, secrets }).await?;
         Ok(header)
     }

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::client::Client;
 use super::election::{Candidate, CandidateKey, Election};
+use super::reply::Reply;
 use crate::member::requests_in_progress::InProgress;
 
 /// Pause before a failed request is repeated.
@@ -44,7 +45,7 @@ type Turn = tokio::sync::Mutex<()>;
 /// let session = client.session(Duration::from_secs(10)).await?;
 /// let lock = session.lock("gc").await?;
 /// // Not executed if the lock was lost, for example while this process was paused.
-/// let (_, response) = client.txn(Txn::new().when([lock.fence()]).then([TxnOp::put("gc-state", "done")])).await?;
+/// let response = client.txn(Txn::new().when([lock.fence()]).then([TxnOp::put("gc-state", "done")])).await?.body;
 /// println!("written: {}", response.succeeded);
 /// lock.unlock().await?;
 /// # Ok(())
@@ -95,7 +96,7 @@ impl Client {
     /// may remain until it expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         let sent_at = Instant::now();
-        let (_, lease, ttl) = self.grant_lease_with(0, ttl).await?;
+        let (lease, ttl) = self.grant_lease_with(0, ttl).await?.body;
 
         let (sender, alive) = watch::channel(());
         let (revoke, dropped) = oneshot::channel();
@@ -280,7 +281,8 @@ impl Lock {
         let CandidateKey { key, created, .. } = &self.candidate.key;
         loop {
             let client = self.session.0.client.with_current_caller()?;
-            let (header, found) = client.range(RangeRequest::key(key.clone())).await?;
+            let Reply { header, body: found } =
+                client.range(RangeRequest::key(key.clone())).await?;
             if found.kvs.first().is_none_or(|kv| kv.create_revision != *created) {
                 return Ok(());
             }

@@ -38,7 +38,7 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn fleet_status(&self) -> Result<FleetStatus, Error> {
-        let (_, leader) = self.send(call::AskLeader).await?;
+        let leader = self.send(call::AskLeader).await?.body;
         let is_large = |counts: &ObjectCounts| {
             counts.tasks.values().sum::<u64>() > MAX_TASKS_COUNTED_ON_REQUEST
         };
@@ -69,7 +69,7 @@ impl Client {
         };
         let response = match self.range(request).await {
             Err(Error::Rejected(_)) => return Ok(Some("a manager that you may not see".into())),
-            found => found?.1.kvs.pop(),
+            found => found?.body.kvs.pop(),
         };
 
         let name = |kv: crate::KeyValue| if kv.value.is_empty() { kv.key } else { kv.value };

@@ -10,6 +10,7 @@ use raft_kv_types::KeyFamily;
 
 use super::SystemClock;
 use super::stored_alerts::AlertReconciler;
+use crate::client::Reply;
 use crate::cluster::RaftRole;
 use crate::internal_limits::ALERT_CHECK_INTERVAL;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
@@ -82,8 +83,10 @@ async fn count_tasks(local: &LocalMember) -> RoundResult {
     leadership.mark_unchanged();
     let count = |_| async move {
         let began = Instant::now();
-        let (header, _) =
-            local.range(RangeRequest::new(KeyFamily::Worker.keys()).keys_only().limit(1)).await?;
+        let header = local
+            .range(RangeRequest::new(KeyFamily::Worker.keys()).keys_only().limit(1))
+            .await?
+            .header;
         if local.last_counts().is_none_or(|last| last.revision != header.revision) {
             let orchestrator = Orchestrator::new(local.client(), SystemClock);
             let counts = orchestrator.counts().await?;
@@ -143,7 +146,7 @@ impl WorkerMonitor {
 
 /// Returns the current revision if the cluster has no workers, and `None` otherwise.
 async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> {
-    let (header, found) = client
+    let Reply { header, body: found } = client
         .range(RangeRequest { count_only: true, ..RangeRequest::new(KeyFamily::Worker.keys()) })
         .await?;
     Ok((found.count == 0).then_some(header.revision))

@@ -62,7 +62,7 @@ async fn every_member_lists_a_missing_member_across_an_election() {
 
     b.client().remove_member(missing, false).await.unwrap();
     all_ended(&a).await;
-    assert_eq!(b.client().info().await.unwrap().1.revision, revision);
+    assert_eq!(b.client().info().await.unwrap().body.revision, revision);
     shut_down([a, b]).await;
 }
 
@@ -148,7 +148,7 @@ async fn a_large_delete_is_visible_and_its_request_waits_for_it() {
         let mut jobs = node.service().member.runtime.job_changes();
         jobs.wait_for(Option::is_some).await.unwrap();
         skip_waiting_time(&node, AlertKind::WritesBlocked).await;
-        let job = node.client().info().await.unwrap().1.job.unwrap();
+        let job = node.client().info().await.unwrap().body.job.unwrap();
         (job, alerts_of(&node, AlertKind::WritesBlocked))
     };
     let (deleted, (job, alerts)) = tokio::join!(delete, observe);

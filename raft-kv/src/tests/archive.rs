@@ -301,7 +301,7 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     assert_eq!(made.kept_revocations, revoked);
 
     let then = open(&data_dir).await;
-    assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
+    assert_eq!(then.client().quota().await.unwrap().body.quota, Some(1 << 20));
     assert!(then.client().remove_node(node).await.is_err(), "it is removed already");
     then.shutdown().await.unwrap();
 
@@ -457,7 +457,7 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
         client.put(key, "v").await.unwrap();
     }
     let retention = crate::history::Retention::UNLIMITED.revisions(1);
-    let last = client.set_retention(retention).await.unwrap().0.revision;
+    let last = client.set_retention(retention).await.unwrap().header.revision;
     let mut archiver = Archiver::start(&client, &archive_dir, plan(None));
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;
@@ -465,7 +465,7 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     let (_, data_dir) =
         restored(dir.path(), "new", &archive_dir, RestoreTo::Revision(last), None).await.unwrap();
     let node = open(&data_dir).await;
-    assert_eq!(node.client().retention().await.unwrap().1.retention, retention);
+    assert_eq!(node.client().retention().await.unwrap().body.retention, retention);
     assert_eq!(all(&node.client()).await, all(&client).await);
     node.shutdown().await.unwrap();
 }

@@ -46,7 +46,7 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     };
     let reported = subjects(&["ends", "fails", "hangs", "idles"]);
     until("the leader lists the alerts", async || alerts(leader) == reported).await;
-    let failures = node.client().info().await.unwrap().1.background_failures;
+    let failures = node.client().info().await.unwrap().body.background_failures;
     assert!(
         failures.iter().any(|failure| failure.task == "fails" && failure.why == "a reason"),
         "{failures:?}"

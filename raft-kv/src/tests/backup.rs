@@ -71,7 +71,7 @@ async fn a_second_restore_reuses_no_revision_and_no_term() {
     let file = dir.path().join("backup");
     node.client().backup(&file, None, false).await.unwrap();
 
-    let (mut seen, _) = node.client().put_with(put("k", "v")).await.unwrap();
+    let mut seen = node.client().put_with(put("k", "v")).await.unwrap().header;
     node.shutdown().await.unwrap();
 
     for name in ["first", "second"] {
@@ -83,7 +83,7 @@ async fn a_second_restore_reuses_no_revision_and_no_term() {
         );
 
         let node = open(&member_config.data_dir).await;
-        let (header, _) = node.client().put_with(put("k", name)).await.unwrap();
+        let header = node.client().put_with(put("k", name)).await.unwrap().header;
         assert!(header.term > seen.term, "{name}: {header:?} after {seen:?}");
         seen = header;
         node.shutdown().await.unwrap();
@@ -150,7 +150,7 @@ async fn a_backup_under_load_is_consistent() {
         let found = all(&node.client()).await;
         assert_eq!(found, expect);
 
-        let (header, _) = node.client().put_with(put("after", "it")).await.unwrap();
+        let header = node.client().put_with(put("after", "it")).await.unwrap().header;
         assert_eq!(
             header.revision,
             restored.revision + 1,
@@ -366,7 +366,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     }
 
     client.change_auth(AuthChange::enable()).await.unwrap();
-    let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
+    let old_token = client.authenticate("root", "secret").await.unwrap().body;
 
     let unlock = client.autolock(true).await.unwrap().key.unwrap();
     let unlock: crate::certificates::UnlockKey = unlock.0.parse().unwrap();

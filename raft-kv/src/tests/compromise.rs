@@ -38,7 +38,7 @@ async fn the_token_alone_enrolls() -> bool {
     let rejected =
         Node::join(config(dir.path(), "b"), &token, &endpoints).await.map(drop).unwrap_err();
     assert!(rejected.to_string().contains("autolock is on"), "{rejected}");
-    assert_eq!(own.members().await.unwrap().1.len(), 1);
+    assert_eq!(own.members().await.unwrap().body.len(), 1);
     Node::join(config(dir.path(), "b").unlock_key(key), &token, &endpoints).await.unwrap();
     false
 }
@@ -95,10 +95,10 @@ async fn a_new_data_key_ends_all_logins() {
     for change in [add, grant, AuthChange::enable()] {
         own.change_auth(change).await.unwrap();
     }
-    let (_, old) = own.authenticate("root", "p").await.unwrap();
+    let old = own.authenticate("root", "p").await.unwrap().body;
     assert!(own.autolock(true).await.unwrap().settled);
     assert_eq!(own.caller(Some(&old), None), Err(Error::from(AuthRejection::InvalidToken)));
-    let (_, new) = own.authenticate("root", "p").await.unwrap();
+    let new = own.authenticate("root", "p").await.unwrap().body;
     own.caller(Some(&new), None).unwrap();
 }
 
@@ -122,7 +122,7 @@ async fn a_secret_is_readable() -> bool {
 
     for revision in [first.version, 0] {
         let request = RangeRequest { revision, ..RangeRequest::prefix("_rk/o/") };
-        let stored = client.range(request).await.unwrap().1.kvs;
+        let stored = client.range(request).await.unwrap().body.kvs;
         assert!(!stored.is_empty());
         if stored.iter().any(|kv| kv.value.windows(7).any(|part| part == b"hunter2")) {
             return true;

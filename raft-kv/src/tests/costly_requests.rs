@@ -93,8 +93,11 @@ async fn transactions_with_ranges_get_their_results() {
         let new = TxnOp::Put(put(&format!("k/000000-{number}"), ""));
         let success = vec![count(some.clone()), new, count(some)];
 
-        let (_, response) =
-            client.txn(Txn { compares: vec![exist], success, ..Txn::default() }).await.unwrap();
+        let response = client
+            .txn(Txn { compares: vec![exist], success, ..Txn::default() })
+            .await
+            .unwrap()
+            .body;
         let counts: Vec<i64> = response
             .responses
             .iter()
@@ -108,7 +111,7 @@ async fn transactions_with_ranges_get_their_results() {
     }
 
     let all = DeleteRequest::prefix("k/");
-    let (_, deleted) = nodes[1].client().delete_with(all).await.unwrap();
+    let deleted = nodes[1].client().delete_with(all).await.unwrap().body;
     assert_eq!(deleted.deleted as usize, KEYS + 2);
     shut_down(nodes).await;
 }

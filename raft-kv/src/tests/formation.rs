@@ -54,7 +54,7 @@ async fn have_joined(nodes: &[&Node]) {
     let client = nodes[0].client();
     wait_for_voters(&client, nodes.len()).await;
     let ids: BTreeSet<NodeId> = nodes.iter().map(|node| node.id()).collect();
-    let (_, members) = client.members().await.unwrap();
+    let members = client.members().await.unwrap().body;
     assert_eq!(members.iter().map(|member| member.record.id).collect::<BTreeSet<_>>(), ids);
     assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
 }
@@ -584,7 +584,7 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
         matches!(result, Err(StartError::Cluster(Error::NotDone(_) | Error::Unknown(_)))),
         "{result:?}"
     );
-    let (_, members) = a.client().local_members().await.unwrap();
+    let members = a.client().local_members().await.unwrap().body;
     assert!(members.len() == 3 && members.iter().any(|member| member.record.id == old));
 }
 

@@ -47,7 +47,7 @@ async fn a_shutdown_releases_what_was_dropped_but_not_what_is_held() {
     let client = node.client();
     assert_eq!(client.get_prefix("dropped/").await.unwrap().len(), 0);
     assert_eq!(client.get_prefix("held/").await.unwrap().len(), 1);
-    assert_eq!(client.leases().await.unwrap().1.len(), 1);
+    assert_eq!(client.leases().await.unwrap().body.len(), 1);
     shut_down([node]).await;
 }
 

@@ -18,7 +18,7 @@ async fn can_write(client: &Client, lock: &Lock) -> bool {
         .txn(Txn::new().when([lock.fence()]).then([TxnOp::put("k", "v")]))
         .await
         .unwrap()
-        .1
+        .body
         .succeeded
 }
 
@@ -31,7 +31,7 @@ async fn a_lock_has_one_holder_and_waiters_survive_the_leader() {
     let remote = new_client(cluster.node((leader + 2) % 3), "app", IssuedFor::Anyone).await;
     let (first, second) = (local.session(TTL).await.unwrap(), remote.session(TTL).await.unwrap());
     let held = first.campaign("gc", "one").await.unwrap();
-    let key = Election::new(remote.clone(), "gc").leader().await.unwrap().1.unwrap();
+    let key = Election::new(remote.clone(), "gc").leader().await.unwrap().body.unwrap();
     assert_eq!(key.key, format!("gc/{:x}", first.lease()));
     assert_eq!(key.value, "one");
 
@@ -71,7 +71,7 @@ async fn a_holder_learns_that_its_lock_is_lost() {
 
     let dropped = client.session(TTL).await.unwrap().lease();
     until("a dropped session ends", async || {
-        client.leases().await.unwrap().1.iter().all(|(id, _)| *id != dropped)
+        client.leases().await.unwrap().body.iter().all(|(id, _)| *id != dropped)
     })
     .await;
 

@@ -24,7 +24,7 @@ async fn a_removed_member_stops_with_a_reason() {
         assert!(error.contains("`force`"), "{error}");
     }
 
-    let (_, members) = nodes[1].client().remove_member(gone.id(), true).await.unwrap();
+    let members = nodes[1].client().remove_member(gone.id(), true).await.unwrap().body;
     assert_eq!(members.len(), 2);
 
     let Error::Stopped(Stopped { why, .. }) = gone.stopped().await else {
@@ -53,7 +53,7 @@ async fn the_leader_can_be_removed_and_the_last_voter_cannot() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let leader = nodes[0].leadership().borrow().leader.unwrap();
     let other = nodes.iter().find(|node| node.id() != leader).unwrap();
-    let (_, members) = other.client().remove_member(leader, true).await.unwrap();
+    let members = other.client().remove_member(leader, true).await.unwrap().body;
     assert_eq!(members.len(), 1);
     other.client().put("k", "v").await.unwrap();
     let error = other.client().remove_member(other.id(), false).await.unwrap_err().to_string();
@@ -70,7 +70,7 @@ async fn a_member_that_does_not_respond_is_removed_without_force() {
     let removed = eventually("the member is removed", async || {
         nodes[0].client().remove_member(id, false).await.ok()
     });
-    assert_eq!(removed.await.1.len(), 2);
+    assert_eq!(removed.await.body.len(), 2);
 }
 
 /// The member can learn about its new leader only from that leader, which it does not know yet. The
@@ -124,7 +124,7 @@ async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
 
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));
-    let (_, members) = nodes[0].client().members().await.unwrap();
+    let members = nodes[0].client().members().await.unwrap().body;
     assert!(
         members.iter().all(|member| member.record.id != old_id && member.role == MemberRole::Voter)
     );
@@ -144,7 +144,7 @@ async fn an_interrupted_join_can_be_repeated() {
     drop(joined);
     eventually("the address is free", async || std::net::UdpSocket::bind(first.listen_addr).ok())
         .await;
-    let (_, members) = nodes[0].client().members().await.unwrap_or_default();
+    let members = nodes[0].client().members().await.map(|reply| reply.body).unwrap_or_default();
     if members.iter().any(|member| member.record.id == id && member.role == MemberRole::Learner) {
         fs::remove_dir_all(&first.data_dir).unwrap();
         let again = Node::join(first, &token, &endpoints).await.unwrap();

@@ -25,7 +25,7 @@ async fn opened(dir: &Path, overrides: &Overrides) -> Node {
 }
 
 async fn record(client: &Client, id: NodeId) -> Option<MemberRecord> {
-    let (_, members) = client.members().await.ok()?;
+    let members = client.members().await.ok()?.body;
     members.into_iter().map(|member| member.record).find(|record| record.id == id)
 }
 
@@ -40,7 +40,7 @@ async fn recorded(client: &Client, node: &Node, addr: &str) {
         (record.addr == addr && is_named).then_some(())
     })
     .await;
-    assert_eq!(node.client().info().await.unwrap().1.addr, addr);
+    assert_eq!(node.client().info().await.unwrap().body.addr, addr);
 }
 
 async fn writable(client: &Client) {

@@ -163,8 +163,8 @@ async fn only_the_newest_certificate_gets_the_unlock_key() {
 /// Renews the certificate of a client.
 async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
     let (client, key) = (connect(node, old).await.unwrap(), NodeKey::generate());
-    let (_, reply) =
-        client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap();
+    let reply =
+        client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap().body;
     let CaResponse::Certificate { chain, .. } = reply else { panic!("{reply:?}") };
     Credentials::new(&key, &chain, &old.roots)
 }
@@ -344,7 +344,7 @@ fn assert_rejected<T>(result: Result<T, Error>, part: &str) {
 async fn new_member_serves_watches() {
     let dir = tempfile::tempdir().unwrap();
     let first = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-    let (header, _) = first.client().put_with(put("k", "v")).await.unwrap();
+    let header = first.client().put_with(put("k", "v")).await.unwrap().header;
     let second = join(&first, config(dir.path(), "manager-bravo")).await;
     // The second member has no state yet. The watch waits for it.
     let request = WatchRequest::key("k").from_revision(header.revision);

@@ -78,7 +78,7 @@ async fn check_raw_writes_are_rejected(node: &Node) {
         node.local().with_certificate(&ClientCertificate::new(identity, Default::default()));
 
     let all = RangeRequest::prefix(ORCHESTRATION_PREFIX);
-    let before = other.range(all.clone()).await.unwrap().1;
+    let before = other.range(all.clone()).await.unwrap().body;
     assert!(before.kvs.len() > 10);
     other.watch(WatchRequest::new(all.range.clone())).await.unwrap();
 
@@ -95,11 +95,11 @@ async fn check_raw_writes_are_rejected(node: &Node) {
 
     let part = DeleteRequest::prefix("_rk/t");
     assert_eq!(other.delete_with(part).await.unwrap_err(), reserved);
-    assert_eq!(other.range(all).await.unwrap().1, before);
+    assert_eq!(other.range(all).await.unwrap().body, before);
 
     let all = DeleteRequest::new(KeyRange::all());
     assert_eq!(
-        other.delete_with(all).await.unwrap().1.deleted,
+        other.delete_with(all).await.unwrap().body.deleted,
         before.count - 1,
         "the fence stays"
     );

@@ -10,6 +10,7 @@ use raft_kv_types::{MemberRole, NodeStanding};
 use super::support::{
     block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters,
 };
+use crate::client::Reply;
 use crate::config::Peers;
 use crate::start::create_member::NewMember;
 use crate::{Config, Node, StartError};
@@ -111,7 +112,7 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
 
     let start = async |name, is_learner| {
         let config = with_peers(config(dir.path(), name), &[first.addr().to_owned()]);
-        let (_, members) =
+        let Reply { body: members, .. } =
             retried(async || client.add_member(config.listen_addr.to_string(), is_learner).await)
                 .await;
         let id = members.iter().find(|member| member.record.is_announced()).unwrap().record.id;
@@ -132,7 +133,7 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let voter = start("c", false).await;
     wait_for_voters(&client, 2).await;
 
-    let (_, members) = client.members().await.unwrap();
+    let members = client.members().await.unwrap().body;
     assert!(
         members
             .iter()

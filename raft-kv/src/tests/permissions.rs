@@ -102,7 +102,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
     }
 
     for round in 0..3 {
-        let (_, token) = nodes[round].local().authenticate("alice", "a").await.unwrap();
+        let token = nodes[round].local().authenticate("alice", "a").await.unwrap().body;
         for node in &nodes {
             // The token works immediately on all members.
             let alice = acting(node, Some(&token), None);
@@ -152,7 +152,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         refused(by(&stranger).put("a/x", "1").await, AuthRejection::NoUser);
         refused(by(&stranger).get("a/x").await, AuthRejection::NoUser);
         refused(by(&stranger).members().await, AuthRejection::NoUser);
-        let (_, status) = by(&stranger).query_auth(AuthQuery::Status).await.unwrap();
+        let status = by(&stranger).query_auth(AuthQuery::Status).await.unwrap().body;
         assert!(matches!(status, AuthQueryResponse::Status { enabled: true, .. }));
     }
 
@@ -335,13 +335,13 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
     let (one, two) = (nodes[0].local(), nodes[1].local());
 
     let alarm = (nodes[0].id(), AlarmKind::NoSpace);
-    let (_, raised) = two.alarm(AlarmRequest::Activate(alarm.0, alarm.1)).await.unwrap();
+    let raised = two.alarm(AlarmRequest::Activate(alarm.0, alarm.1)).await.unwrap().body;
     assert_eq!(raised, [alarm]);
     let full = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
     assert_eq!(one.put("k", "v").await.unwrap_err(), full);
 
-    assert_eq!(one.alarm(AlarmRequest::List(Some(AlarmKind::Corrupt))).await.unwrap().1, []);
-    assert_eq!(one.alarm(AlarmRequest::Deactivate(alarm.0, alarm.1)).await.unwrap().1, []);
+    assert_eq!(one.alarm(AlarmRequest::List(Some(AlarmKind::Corrupt))).await.unwrap().body, []);
+    assert_eq!(one.alarm(AlarmRequest::Deactivate(alarm.0, alarm.1)).await.unwrap().body, []);
     one.put("k", "v").await.unwrap();
 
     two.alarm(AlarmRequest::Activate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
@@ -354,7 +354,7 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
         addr: nodes[1].addr().into(),
         client_url: String::new(),
     };
-    let (_, members) = one.update_member(record.clone()).await.unwrap();
+    let members = one.update_member(record.clone()).await.unwrap().body;
     assert!(members.iter().any(|member| member.record == record), "{members:?}");
 
     two.alarm(AlarmRequest::Deactivate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
@@ -400,7 +400,7 @@ async fn the_history_shows_only_what_a_user_may_read() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let own = nodes[0].local();
     enable(&own).await;
-    let (_, token) = own.authenticate("alice", "a").await.unwrap();
+    let token = own.authenticate("alice", "a").await.unwrap().body;
     let alice = acting(&nodes[0], Some(&token), None);
     let hers = alice.put("a/x", "1").await.unwrap();
     let other = own.put("b/x", "secret").await.unwrap();
@@ -417,10 +417,13 @@ async fn the_history_shows_only_what_a_user_may_read() {
     refused(alice.check_rollback("p", None, Default::default()).await, AuthRejection::Denied);
     alice.check_rollback("p", Some("a/".into()), Default::default()).await.unwrap();
     refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
-    assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
-    assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
     assert_eq!(
-        alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1,
+        alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().body.entries.len(),
+        1
+    );
+    assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().body.changes.len(), 1);
+    assert_eq!(
+        alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().body,
         1
     );
 
@@ -432,7 +435,7 @@ async fn the_history_shows_only_what_a_user_may_read() {
         .unwrap();
     // A write that a server makes for her is hers, too.
     alice.unrestricted().put("a/x", "3").await.unwrap();
-    let (_, page) = alice.history(HistoryRequest::new(KeyRange::prefix("a/"))).await.unwrap();
+    let page = alice.history(HistoryRequest::new(KeyRange::prefix("a/"))).await.unwrap().body;
     let authors: Vec<_> =
         page.changes.into_iter().map(|change| change.by.unwrap().author).collect();
     assert_eq!(
@@ -480,7 +483,7 @@ async fn a_user_sees_neither_the_prefixes_of_other_rollbacks_nor_the_archivers_e
         own.put(format!("{prefix}key"), "bad").await.unwrap();
         own.rollback("everything", Some(prefix.into())).await.unwrap();
     }
-    let points = bob.points().await.unwrap().1.points;
+    let points = bob.points().await.unwrap().body.points;
     let mut prefixes: Vec<_> = points.iter().map(|point| point.prefix()).collect();
     prefixes.sort();
     assert_eq!(prefixes, ["", "b/"]);
@@ -488,7 +491,8 @@ async fn a_user_sees_neither_the_prefixes_of_other_rollbacks_nor_the_archivers_e
     let problem = "s3://private-bucket is full";
     let report = raft_kv_types::BackupReport::ArchiverFailed { problem: problem.into() };
     own.call(Request::RecordBackup(report)).await.unwrap();
-    let shown_to = async |client: &Client| client.info().await.unwrap().1.backups.problem.unwrap();
+    let shown_to =
+        async |client: &Client| client.info().await.unwrap().body.backups.problem.unwrap();
     assert_eq!(shown_to(&own).await, problem);
     assert_ne!(shown_to(&bob).await, problem);
     shut_down(nodes).await;

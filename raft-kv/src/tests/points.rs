@@ -50,7 +50,7 @@ async fn change(node: &Node, change: PointChange) -> Result<PointChangeResponse,
 
 async fn state(client: &Client) -> State {
     let request = RangeRequest::prefix("key/");
-    let (_, response) = client.range(request).await.unwrap();
+    let response = client.range(request).await.unwrap().body;
     response.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
 
@@ -202,10 +202,10 @@ async fn a_client_cannot_remove_the_undo_points_of_another_with_its_name() {
             Client::connect(&addr, enroll(&token, &addr, "ann").await.unwrap()).await.unwrap();
         for _ in 0..rollbacks {
             near.put("k", "v").await.unwrap();
-            undo.push(client.rollback("p", None).await.unwrap().1.undo.unwrap());
+            undo.push(client.rollback("p", None).await.unwrap().body.undo.unwrap());
         }
     }
-    let points = near.points().await.unwrap().1.points;
+    let points = near.points().await.unwrap().body.points;
     assert!(points.iter().any(|point| point.name == undo[0]), "{points:?}");
     node.shutdown().await.unwrap();
 }

@@ -13,6 +13,7 @@ use super::support::{
     cluster, config, end, eventually, issued, put, retried, tuning, until, value, wait_for_voters,
 };
 use crate::certificates::{IssuedFor, credentials_of};
+use crate::client::Reply;
 use crate::config::Overrides;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss};
@@ -47,7 +48,7 @@ async fn write(
     for number in 0.. {
         let key = format!("{name}/{number}");
         match client.put_with(put(&key, "v")).await {
-            Ok((header, _)) => acknowledged.push((key, header.revision)),
+            Ok(Reply { header, .. }) => acknowledged.push((key, header.revision)),
             Err(_) => break,
         }
         if stop.load(Ordering::Relaxed) {
@@ -98,8 +99,8 @@ async fn without_a_quorum_a_member_answers_from_its_own_state() {
     let no_leader = Error::NotDone(NotDone::NoLeader);
     assert_eq!(client.members().await.unwrap_err(), no_leader);
     assert!(began.elapsed() < DEFAULT_REQUEST_TIMEOUT, "{:?}", began.elapsed());
-    assert_eq!(client.local_members().await.unwrap().1.len(), 2);
-    assert_eq!(client.info().await.unwrap().1.leader, None);
+    assert_eq!(client.local_members().await.unwrap().body.len(), 2);
+    assert_eq!(client.info().await.unwrap().body.leader, None);
     let local = nodes[0].client().with_timeout(Duration::from_millis(200));
     assert_eq!(local.put("k", "v").await.unwrap_err(), no_leader);
 }
@@ -149,7 +150,7 @@ async fn one_survivor_recovers_the_cluster() {
     for (key, _) in &acknowledged {
         assert_eq!(value(&client, key).await.as_deref(), Some("v"), "{key} was acknowledged");
     }
-    let (header, _) = client.put_with(put("new", "epoch")).await.unwrap();
+    let header = client.put_with(put("new", "epoch")).await.unwrap().header;
     assert!(header.revision > recovery.kept_revision + 999_999_999, "{header:?}");
     for revision in [last, recovery.kept_revision + 1, recovery.kept_revision + 5000] {
         compacted(&client, revision).await;
@@ -183,7 +184,7 @@ async fn one_survivor_recovers_the_cluster() {
     }
     survivor.shutdown().await.unwrap();
     let two = joined[0].client().with_timeout(TIMEOUT);
-    let (header, _) = two.put_with(put("after", "it")).await.unwrap();
+    let header = two.put_with(put("after", "it")).await.unwrap().header;
     assert!(header.revision > recovery.new_revision);
     end(joined).await;
 }
@@ -214,10 +215,11 @@ async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Pat
     let old: [Node; 2] = tokio::join!(opened(dirs[0]), opened(dirs[1])).into();
 
     let theirs = old[0].client().with_timeout(TIMEOUT);
-    let (header, _) = theirs.put_with(put("theirs", "alone")).await.unwrap();
-    assert!(header.revision < client.info().await.unwrap().0.revision);
+    let header = theirs.put_with(put("theirs", "alone")).await.unwrap().header;
+    assert!(header.revision < client.info().await.unwrap().header.revision);
 
-    let (members, mine) = (theirs.members().await.unwrap().1, client.members().await.unwrap().1);
+    let (members, mine) =
+        (theirs.members().await.unwrap().body, client.members().await.unwrap().body);
     assert_eq!(members.len(), 3);
     assert_eq!(mine.len(), 1);
     for member in &mine {

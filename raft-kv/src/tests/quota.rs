@@ -21,7 +21,7 @@ use crate::{
 };
 
 async fn usage(client: &Client) -> Usage {
-    client.quota().await.unwrap().1
+    client.quota().await.unwrap().body
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,13 +34,13 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
     one.put("key", "12345").await.unwrap();
 
-    let set = two.set_quota(Some(10)).await.unwrap().1;
+    let set = two.set_quota(Some(10)).await.unwrap().body;
     assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
 
     // Wait until this member has applied the change, so that nothing else is in progress when
     // entries are counted.
     assert_eq!(usage(&one).await, set);
-    let before = (committed(&one).await, one.info().await.unwrap().0.revision);
+    let before = (committed(&one).await, one.info().await.unwrap().header.revision);
 
     let full = Error::from(Rejection::QuotaExceeded { live: 8, quota: 10 });
     let larger = PutRequest { value: "12345678".into(), ..put("key", "") };
@@ -55,7 +55,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
         }
     }
 
-    let after = (committed(&one).await, one.info().await.unwrap().0.revision);
+    let after = (committed(&one).await, one.info().await.unwrap().header.revision);
     // There were 60 rejections. The cluster itself may have added a few entries in the meantime.
     assert!(after.0 - before.0 < 30 && after.1 == before.1, "{before:?} {after:?}");
 
@@ -72,7 +72,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     one.put("key", "x".repeat(100)).await.unwrap();
     assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
 
-    let (_, info) = two.info().await.unwrap();
+    let info = two.info().await.unwrap().body;
     assert_eq!(info.usage.bytes, 103);
     assert_eq!(info.usage.quota, None);
     assert_eq!(info.disk_low, vec![]);
@@ -117,7 +117,7 @@ async fn concurrent_writes_never_exceed_the_quota() {
 
     let result = again().await.unwrap();
     nodes[1].client().set_quota(Some(1)).await.unwrap();
-    assert_eq!(again().await.unwrap().0.revision, result.0.revision);
+    assert_eq!(again().await.unwrap().header.revision, result.header.revision);
 
     shut_down(nodes).await;
 }
@@ -164,20 +164,20 @@ async fn the_response_to_a_read_with_a_retry_id_is_not_stored() {
     for txn in [read, nested] {
         client.put("k", vec![7; 100_000]).await.unwrap();
         let once = client.txn_once(IdempotencyKey { client: 1, seq: 1 }, txn.clone());
-        assert!(once.await.unwrap().1 == client.txn(txn).await.unwrap().1);
+        assert!(once.await.unwrap().body == client.txn(txn).await.unwrap().body);
     }
     shut_down(nodes).await;
 }
 
 async fn short(client: &Client, expect: usize) {
-    let look = || async { (client.info().await.ok()?.1.disk_low.len() == expect).then_some(()) };
+    let look = || async { (client.info().await.ok()?.body.disk_low.len() == expect).then_some(()) };
     eventually("the expected number of members has low disk space", look).await;
 }
 
 /// Waits until the member of `client` has applied this many alarms for low disk space.
 async fn alarmed(client: &Client, expect: usize) {
     let has_alarms = async || {
-        let (_, alarms) = client.alarm(AlarmRequest::List(None)).await.unwrap();
+        let alarms = client.alarm(AlarmRequest::List(None)).await.unwrap().body;
         alarms.iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow).count() == expect
     };
     until("the expected number of members has an alarm", has_alarms).await;
@@ -203,10 +203,10 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     free[1].store(4 << 20, Ordering::Relaxed);
     alarmed(&one, 1).await;
     alarmed(&two, 1).await;
-    assert_eq!(two.info().await.unwrap().1.disk_free, 4 << 20);
+    assert_eq!(two.info().await.unwrap().body.disk_free, 4 << 20);
     for client in [&one, &two] {
         assert_eq!(
-            client.alarm(AlarmRequest::List(None)).await.unwrap().1,
+            client.alarm(AlarmRequest::List(None)).await.unwrap().body,
             [(ids[1], AlarmKind::DiskLow)]
         );
         assert_eq!(client.put("k", "w").await.unwrap_err(), error);
@@ -216,9 +216,9 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     // Reads work, and so do requests that free space.
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
     let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
-    assert_eq!(one.preview_undo(UndoRequest::new(gone.0.revision)).await.unwrap_err(), error);
+    assert_eq!(one.preview_undo(UndoRequest::new(gone.header.revision)).await.unwrap_err(), error);
     assert_eq!(one.check_rollback("p", None, Default::default()).await.unwrap_err(), error);
-    one.compact(gone.0.revision, true).await.unwrap();
+    one.compact(gone.header.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.
     free[0].store(0, Ordering::Relaxed);
@@ -228,11 +228,11 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     free[1].store((8 << 20) + (256 << 10), Ordering::Relaxed);
     free[0].store(plenty, Ordering::Relaxed);
     alarmed(&one, 1).await;
-    assert_eq!(one.info().await.unwrap().1.disk_low, [ids[1]]);
+    assert_eq!(one.info().await.unwrap().body.disk_low, [ids[1]]);
     free[1].store(plenty, Ordering::Relaxed);
     alarmed(&one, 0).await;
     assert_eq!(
-        one.alarm(AlarmRequest::List(None)).await.unwrap().1,
+        one.alarm(AlarmRequest::List(None)).await.unwrap().body,
         [(ids[0], AlarmKind::NoSpace)]
     );
     let by_hand = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
@@ -255,7 +255,7 @@ async fn a_low_disk_blocks_writes_only_while_its_member_is_needed_for_the_quorum
     short(&client, 1).await;
     short(&c.client(), 1).await;
     client.put("k", "v").await.unwrap();
-    assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, []);
+    assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().body, []);
 
     let data_dir = b.data_dir().to_owned();
     b.shutdown().await.unwrap();
@@ -285,7 +285,8 @@ async fn a_paused_member_discards_its_data_once_the_data_of_the_cluster_fits_in_
 
     free.store(0, Ordering::Relaxed);
     short(&client, 1).await;
-    let deleted = client.delete_with(DeleteRequest::prefix("large/")).await.unwrap().0.revision;
+    let deleted =
+        client.delete_with(DeleteRequest::prefix("large/")).await.unwrap().header.revision;
     client.compact(deleted, true).await.unwrap();
     a.service().member.runtime.state().rewrite(raft_kv_store::Table::Values).unwrap();
 
@@ -324,7 +325,7 @@ async fn a_paused_member_sends_an_outdated_etcd_snapshot_only_without_a_quorum()
         paused.delete_with(long_delete()).await.err() == Some(Error::NotDone(NotDone::DiskFull))
     })
     .await;
-    let deleted = client.delete_with(DeleteRequest::key("k")).await.unwrap().0.revision;
+    let deleted = client.delete_with(DeleteRequest::key("k")).await.unwrap().header.revision;
 
     let member = c.local();
     let snapshot = member.export(send_values).await;
@@ -349,7 +350,7 @@ async fn a_stalled_download_is_cancelled_if_it_holds_old_files_on_a_low_disk() {
     }
     let (_, mut snapshot) = nodes[0].local().export(send_values).await.unwrap();
 
-    let deleted = client.delete_with(DeleteRequest::prefix("k/")).await.unwrap().0.revision;
+    let deleted = client.delete_with(DeleteRequest::prefix("k/")).await.unwrap().header.revision;
     client.compact(deleted, true).await.unwrap();
     nodes[0].service().member.runtime.state().rewrite(raft_kv_store::Table::Values).unwrap();
     assert!(has_copy(), "there is still enough space");

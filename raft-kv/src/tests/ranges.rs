@@ -3,6 +3,7 @@
 
 use super::support::{cluster, eventually, put, shut_down};
 use crate::certificates::credentials_of;
+use crate::client::Reply;
 use crate::kv::{RangeChunk, SortOrder};
 use crate::{
     Client, DeleteRequest, Error, KeyRange, KeyValue, RangeRequest, Rejection, Txn, TxnOp,
@@ -70,7 +71,7 @@ fn keys(chunks: Vec<RangeChunk>) -> Vec<KeyValue> {
 async fn a_stream_has_one_revision_and_bounded_chunks() {
     let (_dir, node, clients) = local_and_remote_clients("stream").await;
     for client in &clients {
-        let (header, whole) = client.range(pods()).await.unwrap();
+        let Reply { header, body: whole } = client.range(pods()).await.unwrap();
         let chunks = collect(client, pods(), true).await;
         assert_eq!(chunks[0].response.kvs.len(), 10);
         assert_eq!(chunks[1].response.kvs.len(), 20);
@@ -86,7 +87,7 @@ async fn a_stream_has_one_revision_and_bounded_chunks() {
         assert_eq!(keys(chunks), whole.kvs, "the stream shows the revision of its start");
 
         let limited = RangeRequest { limit: 25, keys_only: true, ..pods() };
-        let (_, page) = client.range(limited.clone()).await.unwrap();
+        let page = client.range(limited.clone()).await.unwrap().body;
         let chunks = collect(client, limited, false).await;
         let last = chunks.last().unwrap().response.clone();
         assert!(last.more);
@@ -100,7 +101,7 @@ async fn a_stream_has_one_revision_and_bounded_chunks() {
             (RangeRequest { revision: header.revision, ..pods() }, whole.count),
         ] {
             let chunks = collect(client, request.clone(), false).await;
-            let current = client.range(request.clone()).await.unwrap().0.revision;
+            let current = client.range(request.clone()).await.unwrap().header.revision;
             assert_eq!(chunks[0].header.revision, current, "{request:?}");
             assert_eq!(chunks.last().unwrap().response.count, expect, "{request:?}");
             let sent = if request.count_only { 0 } else { expect };
@@ -166,7 +167,7 @@ async fn a_stream_handles_growing_values() {
         );
 
         let keys = keys(collect(client, request.clone(), false).await);
-        let (_, page) = client.range(request.limit(229)).await.unwrap();
+        let page = client.range(request.limit(229)).await.unwrap().body;
         assert!(page.more && page.count == 230 && page.kvs == keys[..229]);
         let bytes: usize = keys.iter().map(|kv| kv.value.len()).sum();
         assert_eq!(keys.len(), 230);
@@ -182,21 +183,21 @@ async fn pages_count_the_remaining_keys() {
     let (_dir, node, clients) = local_and_remote_clients("pages").await;
 
     for client in &clients {
-        let (_, whole) = client.range(RangeRequest { keys_only: true, ..pods() }).await.unwrap();
+        let whole = client.range(RangeRequest { keys_only: true, ..pods() }).await.unwrap().body;
         let mut request = RangeRequest { limit: 300, keys_only: true, ..pods() };
         let mut found = Vec::new();
 
         loop {
-            let (header, page) = client.range(request.clone()).await.unwrap();
+            let Reply { header, body: page } = client.range(request.clone()).await.unwrap();
             assert_eq!(page.count + found.len() as i64, whole.count);
             found.extend(page.kvs);
 
             let newer = RangeRequest { count_only: true, ..pods() };
-            let before = client.range(newer.clone()).await.unwrap().1.count;
+            let before = client.range(newer.clone()).await.unwrap().body.count;
             client.put(format!("pods/x{}", found.len()), "later").await.unwrap();
             client.put(key_of(5), "again").await.unwrap();
             client.put("elsewhere", "later").await.unwrap();
-            let after = client.range(newer).await.unwrap().1.count;
+            let after = client.range(newer).await.unwrap().body.count;
             assert!(after == before + 1 || after == before, "{before} {after}");
 
             if !page.more {
@@ -212,8 +213,8 @@ async fn pages_count_the_remaining_keys() {
 
         // With a filter, the count is that of all keys in the range.
         let filtered = RangeRequest { min_mod_revision: 1, keys_only: true, ..pods() };
-        let (_, scanned) = client.range(filtered).await.unwrap();
-        let (_, counted) = client.range(RangeRequest { count_only: true, ..pods() }).await.unwrap();
+        let scanned = client.range(filtered).await.unwrap().body;
+        let counted = client.range(RangeRequest { count_only: true, ..pods() }).await.unwrap().body;
         assert_eq!(scanned.kvs.len() as i64, counted.count);
     }
 
@@ -236,14 +237,14 @@ async fn all_members_have_the_same_checksum() {
     let mut found = Vec::new();
     for node in &nodes {
         let hash = eventually("the last write and the compaction are applied", async || {
-            let (_, hash) = node.client().hash_kv(revision).await.ok()?;
+            let hash = node.client().hash_kv(revision).await.ok()?.body;
             (hash.compacted == 30).then_some(hash)
         });
         found.push(hash.await);
     }
     assert!(found.iter().all(|hash| *hash == found[0]), "{found:?}");
 
-    let (_, older) = client.hash_kv(revision - 1).await.unwrap();
+    let older = client.hash_kv(revision - 1).await.unwrap().body;
     assert_ne!(older.hash, found[0].hash);
     let error = client.hash_kv(29).await.err();
     assert!(matches!(error, Some(Error::Rejected(Rejection::Compacted { .. }))), "{error:?}");

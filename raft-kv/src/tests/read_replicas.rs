@@ -29,7 +29,7 @@ async fn voters_become(client: &Client, names: &[&str]) {
             .members()
             .await
             .ok()?
-            .1
+            .body
             .into_iter()
             .filter(|member| member.role == MemberRole::Voter);
         let mut voters: Vec<String> = voters.map(|member| member.record.name).collect();

@@ -192,7 +192,7 @@ async fn a_damaged_member_repairs_itself() {
 
     let hash = |node: &Node| {
         let client = node.client();
-        async move { client.hash_kv(0).await.unwrap().1 }
+        async move { client.hash_kv(0).await.unwrap().body }
     };
 
     assert_eq!(hash(&member).await, hash(&nodes[0]).await);

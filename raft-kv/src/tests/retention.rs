@@ -20,13 +20,13 @@ async fn one_key_under_a_small_quota_does_not_fill_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
-    assert_eq!(client.retention().await.unwrap().1.retention, Retention::default());
+    assert_eq!(client.retention().await.unwrap().body.retention, Retention::default());
     client.set_quota(Some(1 << 20)).await.unwrap();
     for _ in 0..700 {
         client.put("key", vec![7; VALUE_BYTES]).await.unwrap();
     }
     let most = MIN_HISTORY_BYTES as usize + 4 * VALUE_BYTES;
-    assert!(client.retention().await.unwrap().1.bytes as usize <= most);
+    assert!(client.retention().await.unwrap().body.bytes as usize <= most);
     let values = |view: &dyn StateView| Ok(view.scan(Table::Values, b"", None).count());
     let is_removed = async || nodes[0].service().member.read(values).unwrap() * VALUE_BYTES <= most;
     until("the old values are removed", is_removed).await;
@@ -40,10 +40,13 @@ async fn a_new_leader_compacts_old_revisions() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let client = nodes[0].client();
     client.put("key", "value").await.unwrap();
-    let (header, _) =
-        client.set_retention(Retention::default().age(Duration::from_secs(1))).await.unwrap();
+    let header = client
+        .set_retention(Retention::default().age(Duration::from_secs(1)))
+        .await
+        .unwrap()
+        .header;
     make_leader(&client, &nodes[1]).await;
-    let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
+    let is_compacted = async || client.info().await.unwrap().body.compacted >= header.revision;
     until("the history is compacted", is_compacted).await;
     shut_down(nodes).await;
 }
@@ -59,7 +62,7 @@ async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
     for value in ["1", "2", "3"] {
         client.put("other", value).await.unwrap();
     }
-    let revision = client.info().await.unwrap().0.revision;
+    let revision = client.info().await.unwrap().header.revision;
     nodes[0].client().compact(revision, false).await.unwrap();
     until("the position has moved", async || {
         let next = tokio::time::timeout(Duration::from_millis(50), watch.next()).await;
@@ -85,7 +88,7 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
         }
     };
 
-    let oldest = async || client.points().await.unwrap().1.points[0].name.clone();
+    let oldest = async || client.points().await.unwrap().body.points[0].name.clone();
     let fitting = MIN_POINT_BYTES >> 20;
 
     add_points(0..fitting).await;
@@ -148,7 +151,7 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
     until("the dead keys are removed", is_small).await;
 
-    assert_eq!(client.rollback("point", None).await.unwrap().1.compared, 0);
+    assert_eq!(client.rollback("point", None).await.unwrap().body.compared, 0);
     shut_down(nodes).await;
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::support::{cluster, until, value};
+use crate::client::Reply;
 use crate::history::{DiffRequest, KeyChange, NewPoint, PointSchedule};
 use crate::kv::RevisionEvents;
 use crate::{Client, Error, EventKind, RangeRequest, Rejection, WatchBatch, WatchRequest};
@@ -15,7 +16,7 @@ async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<
     let mut all = Vec::new();
     let mut request = DiffRequest::since_point(point, prefix).limit(1);
     loop {
-        let (_, page) = client.diff(request.clone()).await.unwrap();
+        let page = client.diff(request.clone()).await.unwrap().body;
         all.extend(page.changes);
         let Some(next) = page.next else { return all };
         request = request.page(next);
@@ -48,10 +49,10 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
         one.put(key, text).await.unwrap();
     }
     let new = NewPoint::default().comment("before the mistake");
-    let (_, point) = two.create_point("good", new).await.unwrap();
+    let point = two.create_point("good", new).await.unwrap().body;
     assert_eq!(point.name.as_str(), "good");
     assert_eq!(point.author.as_str(), "b");
-    let listed = three.points().await.unwrap().1;
+    let listed = three.points().await.unwrap().body;
     assert_eq!(listed.points, std::slice::from_ref(&point));
 
     one.put("k/changed", "new").await.unwrap();
@@ -63,7 +64,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     one.compact(current, true).await.unwrap();
     let at = |revision| RangeRequest { revision, ..RangeRequest::key("k/deleted") };
     for client in [&one, &two, &three] {
-        let read = client.range(at(point.revision)).await.unwrap().1;
+        let read = client.range(at(point.revision)).await.unwrap().body;
         assert_eq!(read.kvs[0].value, "old");
         let error = client.range(at(point.revision + 1)).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(Rejection::Compacted { .. })), "{error}");
@@ -79,7 +80,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     assert_eq!(difference(&three, "good", None).await.len(), 4);
 
     let mut watch = three.watch(WatchRequest::prefix("")).await.unwrap();
-    let (header, done) = two.rollback("good", prefix).await.unwrap();
+    let Reply { header, body: done } = two.rollback("good", prefix).await.unwrap();
     assert_eq!(done.events, 3);
     assert_eq!(done.revision, current + 1);
     assert_eq!(header.revision, done.revision);
@@ -99,12 +100,12 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
         assert_eq!(value(client, "other").await.as_deref(), Some("new"), "another prefix");
     }
     // A rollback without differences changes nothing.
-    let again = one.rollback("good", Some(Bytes::from_static(b"k/"))).await.unwrap().1;
+    let again = one.rollback("good", Some(Bytes::from_static(b"k/"))).await.unwrap().body;
     assert_eq!(again.events, 0);
     assert_eq!(again.revision, done.revision);
     assert_eq!(again.undo, None);
 
-    let undone = one.rollback(&done.undo.unwrap(), None).await.unwrap().1;
+    let undone = one.rollback(&done.undo.unwrap(), None).await.unwrap().body;
     assert_eq!(undone.events, 3);
     assert_eq!(value(&two, "k/created").await.as_deref(), Some("new"));
     assert_eq!(next(&mut watch).await.events.len(), 3);
@@ -139,7 +140,7 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
     client.create_point("short", NewPoint::default().expires(soon)).await.unwrap();
 
     let names = || async {
-        let list = client.points().await.unwrap().1;
+        let list = client.points().await.unwrap().body;
         list.points.into_iter().map(|point| point.name).collect::<Vec<_>>()
     };
     until("the first scheduled point exists, and the other one has expired", async || {
@@ -150,5 +151,5 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
 
     client.remove_point_schedule("hourly").await.unwrap();
     assert_eq!(names().await.len(), 1, "the points of the schedule remain");
-    assert_eq!(client.points().await.unwrap().1.schedules, []);
+    assert_eq!(client.points().await.unwrap().body.schedules, []);
 }

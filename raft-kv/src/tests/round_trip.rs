@@ -240,7 +240,7 @@ async fn restore_and_use(file: &Path, plan: RestorePlan, then: &Moment) {
     assert_eq!(lasting(&all(&client).await), lasting(&then.keys), "{context}");
     for kv in lasting(&then.keys).iter().filter(|kv| kv.lease != 0) {
         assert_eq!(
-            client.keep_lease_alive(kv.lease).await.unwrap().1.granted,
+            client.keep_lease_alive(kv.lease).await.unwrap().body.granted,
             LEASE_TTL,
             "{context}"
         );

@@ -12,7 +12,7 @@ async fn every_member_of_a_cluster_serves_requests() {
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
 
     for (number, node) in nodes.iter().enumerate() {
-        let (header, _) = node.client().put_with(put(&format!("k{number}"), "v")).await.unwrap();
+        let header = node.client().put_with(put(&format!("k{number}"), "v")).await.unwrap().header;
         assert_eq!(header.revision, 2 + number as i64);
         for other in &nodes {
             assert_eq!(value(&other.client(), &format!("k{number}")).await.as_deref(), Some("v"));
@@ -67,7 +67,7 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
     })
     .await;
     let request = RangeRequest { serializable: true, ..RangeRequest::prefix("w") };
-    assert_eq!(restarted.client().range(request).await.unwrap().1.count, 200);
+    assert_eq!(restarted.client().range(request).await.unwrap().body.count, 200);
 
     restarted.shutdown().await.unwrap();
 }
@@ -79,7 +79,7 @@ async fn a_lease_expires_unless_it_is_renewed() {
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let client = node.client();
     eventually("the member leads", async || client.get("x").await.ok()).await;
-    let (_, id, ttl) = client.grant_lease_with(0, Duration::from_secs(1)).await.unwrap();
+    let (id, ttl) = client.grant_lease_with(0, Duration::from_secs(1)).await.unwrap().body;
     assert_eq!(ttl, Duration::from_secs(2));
     client.put_with(PutRequest { lease: id, ..put("leased", "v") }).await.unwrap();
     for _ in 0..6 {
@@ -87,7 +87,7 @@ async fn a_lease_expires_unless_it_is_renewed() {
         client.keep_lease_alive(id).await.unwrap();
     }
     assert!(value(&client, "leased").await.is_some());
-    let (_, status) = client.lease_time_to_live(id, true).await.unwrap();
+    let status = client.lease_time_to_live(id, true).await.unwrap().body;
     assert_eq!(status.keys, ["leased"]);
     until("the key is gone", async || value(&client, "leased").await.is_none()).await;
     assert!(client.keep_lease_alive(id).await.is_err());

@@ -120,7 +120,7 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     // The log is kept for a while, but not beyond the limit.
     until("the log is truncated", async || {
         client.put("after", "v").await.unwrap();
-        let (_, info) = client.info().await.unwrap();
+        let info = client.info().await.unwrap().body;
         info.log_first + 200 > info.applied
     })
     .await;
@@ -226,7 +226,7 @@ async fn a_snapshot_whose_log_is_discarded_gives_its_files_to_the_next_one() {
     let tuning = tuning.log_retention(log_retention);
 
     let is_reported = async |leader: &Node| {
-        let followers = leader.client().info().await.unwrap().1.followers;
+        let followers = leader.client().info().await.unwrap().body.followers;
         let is_discarded = followers[0].problem == Some(CatchUpProblem::LogDiscarded);
         is_discarded && leader.local().local_snapshots().unwrap().reused > 0
     };

@@ -10,6 +10,7 @@ use raft_kv_pki::NodeKey;
 use test_kit::free_addr;
 
 use crate::certificates::IssuedFor;
+use crate::client::Reply;
 use crate::cluster::MemberRole;
 use crate::config::{FreeSpace, Overrides};
 use crate::monitoring::{Alert, AlertKind};
@@ -71,11 +72,12 @@ pub async fn make_leader(client: &Client, node: &Node) {
 
 /// The last log entry that is committed.
 pub async fn committed(client: &Client) -> u64 {
-    client.info().await.unwrap().1.committed
+    client.info().await.unwrap().body.committed
 }
 
 pub async fn voters(client: &Client) -> usize {
-    let members = client.members().await.map(|(_, members)| members).unwrap_or_default();
+    let members =
+        client.members().await.map(|Reply { body: members, .. }| members).unwrap_or_default();
     members.iter().filter(|member| member.role == MemberRole::Voter).count()
 }
 

@@ -14,7 +14,7 @@ use raft_kv::cluster::Member;
 use raft_kv::monitoring::Info;
 use raft_kv::serving::limits::MAX_TIMEOUT;
 use raft_kv::serving::{CERT_FILES, NodeConfigExt, certificate_validity, is_renewal_due};
-use raft_kv::{Client, Credentials, Error, NodeId, NotDone};
+use raft_kv::{Client, Credentials, Error, NodeId, NotDone, Reply};
 use raft_kv_grpc::endpoints::manager_channel;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
@@ -104,7 +104,7 @@ pub async fn connect_each(
         async move {
             let connect = async {
                 let client = Client::connect(&[endpoint], credentials).await?;
-                let (_, info) = client.info().await?;
+                let info = client.info().await?.body;
                 Ok::<_, Error>((info, client))
             };
             let silent =
@@ -216,7 +216,7 @@ impl Interceptor for CallTimeout {
 
 /// A gRPC channel to the members of the cluster, with the certificate and the timeout of `client`.
 pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<TimedChannel, Failure> {
-    let (header, mut members) = client.members().await?;
+    let Reply { header, body: mut members } = client.members().await?;
     // Prefer the member that has just responded, because it has a leader. Another member may be
     // partitioned.
     members.sort_by_key(|member| member.record.id != header.member);
@@ -279,7 +279,7 @@ async fn wait_for_cluster(
     let mut has_no_leader = false;
     loop {
         match timeout_at(deadline, client.info()).await {
-            Ok(Ok((_, Info { leader: None, .. }))) => has_no_leader = true,
+            Ok(Ok(Reply { body: Info { leader: None, .. }, .. })) => has_no_leader = true,
             Err(_) if has_no_leader => {}
             _ => break,
         }

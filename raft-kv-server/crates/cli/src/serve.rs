@@ -13,7 +13,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::Advice;
 use raft_kv::serving::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::serving::{ClientPolicy, bind_error, bind_tcp};
-use raft_kv::{ClusterId, Config, Error, Memory, Node, NodeId, Tuning};
+use raft_kv::{ClusterId, Config, Error, Memory, Node, NodeId, Reply, Tuning};
 use raft_kv_migration::{
     ConversionScope, convert_etcd_directory, converted_member_addresses, holds_etcd,
 };
@@ -208,7 +208,7 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     }
 
     // A member that has not received its state does not know its kind yet.
-    let Ok((_, info)) = node.client().info().await else { return };
+    let Ok(Reply { body: info, .. }) = node.client().info().await else { return };
     if info.kind != Some(MemberKind::Replica) {
         tracing::warn!(
             "--replica has no effect on an existing member; remove it from the cluster, and let it \
@@ -470,7 +470,7 @@ async fn wait_for_vote(node: &Node) {
 
 /// Returns the member's kind, or `None` for an ordinary voter or a member that has no data yet.
 async fn kind_of(node: &Node) -> Option<MemberKind> {
-    node.client().info().await.ok()?.1.kind
+    node.client().info().await.ok()?.body.kind
 }
 
 /// Waits until the member stops, or stops it when a signal arrives. Calls `on_ready` once the

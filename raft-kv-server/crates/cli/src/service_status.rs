@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raft_kv::Node;
 use raft_kv::monitoring::Info;
+use raft_kv::{Node, Reply};
 use sd_notify::NotifyState;
 
 /// How often the status of a running member is updated.
@@ -32,7 +32,7 @@ pub async fn follow(node: &Node) -> ! {
     let mut text = String::new();
     loop {
         let status = match node.local().info().await {
-            Ok((_, info)) => describe(&info),
+            Ok(Reply { body: info, .. }) => describe(&info),
             Err(error) => format!("not serving: {error}"),
         };
         if status != text {

@@ -244,7 +244,7 @@ async fn renewals_end_with_the_token() {
     one.enable_auth().await;
     let (name, password) = ("carol".to_owned(), |text| Some(hash_password(text).unwrap().into()));
     one.auth(AuthChange::UserAdd { name: name.clone(), password: password("p") }).await;
-    let (_, token) = one.etcd.own_client().authenticate(&name, "p").await.unwrap();
+    let token = one.etcd.own_client().authenticate(&name, "p").await.unwrap().body;
 
     let mut request = Request::new(());
     request.metadata_mut().insert("token", token.parse().unwrap());

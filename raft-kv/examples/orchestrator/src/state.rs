@@ -96,8 +96,15 @@ pub async fn roll_back(
         || Rejection::invalid("rollback", format!("there is no rollback point for {project:?}"));
 
     // The points are sorted by name, so the latest one is the last.
-    let point =
-        store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(not_found)?;
+    let point = store
+        .store()
+        .points()
+        .await?
+        .body
+        .points
+        .into_iter()
+        .rfind(matches)
+        .ok_or_else(not_found)?;
 
     let mut earlier = store.list_at(ObjectBy::index("project", project), point.revision).await?;
     if let Some((_, error)) = earlier.invalid.pop() {
@@ -109,7 +116,7 @@ pub async fn roll_back(
 
 /// The rollback points of deployments, the oldest first.
 pub async fn points(store: &Store) -> Result<Vec<RollbackPoint>, Error> {
-    let mut points = store.store().points().await?.1.points;
+    let mut points = store.store().points().await?.body.points;
     points.retain(|point| point.name.starts_with(POINT_PREFIX));
     points.sort_by_key(|point| point.revision);
     Ok(points)

@@ -7,6 +7,7 @@ use raft_kv_types::{Purge, RangeRequest};
 use test_kit::copy;
 
 use super::*;
+use crate::client::Reply;
 use crate::node::Node;
 use crate::tests::support::{cluster, config, end, eventually, open, put, tuning, value};
 
@@ -31,11 +32,11 @@ async fn survivor(dir: &Path) -> std::path::PathBuf {
 async fn serves_everything(dir: &Path, recovery: &Recovery) {
     let node = open(dir).await;
     assert_eq!(node.id(), recovery.new_id);
-    let (_, found) = node.client().range(RangeRequest::prefix("k")).await.unwrap();
+    let found = node.client().range(RangeRequest::prefix("k")).await.unwrap().body;
     assert_eq!(found.count, KEYS as i64);
     node.client().put("new", "v").await.unwrap();
     assert_eq!(value(&node.client(), "new").await.as_deref(), Some("v"));
-    let (header, members) = node.client().members().await.unwrap();
+    let Reply { header, body: members } = node.client().members().await.unwrap();
     assert!(
         header.revision > recovery.new_revision && recovery.new_revision > recovery.kept_revision
     );
@@ -170,7 +171,7 @@ async fn damaged_log_is_discarded_only_on_request() {
     assert_eq!(recovery.uncertain(), 0);
 
     let node = open(&dir).await;
-    let (header, _) = node.client().put_with(put("new", "v")).await.unwrap();
+    let header = node.client().put_with(put("new", "v")).await.unwrap().header;
     assert!(header.revision > recovery.new_revision);
     node.shutdown().await.unwrap();
 }

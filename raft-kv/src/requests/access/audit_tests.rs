@@ -262,7 +262,7 @@ async fn failed_logins_are_logged_without_passwords() {
         assert!(line.level == Level::INFO && line.get("result").contains("is wrong"), "{line:?}");
         assert!(!format!("{line:?}").contains("hunter2"), "{line:?}");
     }
-    let (_, token) = client.authenticate("root", "tr0ub4dor").await.unwrap();
+    let token = client.authenticate("root", "tr0ub4dor").await.unwrap().body;
     let line = log.take_one();
     assert_eq!(line.level, Level::INFO);
     assert_eq!(line.get("result"), "ok");

@@ -63,7 +63,7 @@ impl UnattendedNodes {
         client: &Client,
         status: &CaStatus,
     ) -> Result<Self, Failure> {
-        let (_, members) = client.members().await?;
+        let members = client.members().await?.body;
         let connected = connect_members(connect, members.iter()).await?;
         // Each member knows only its own clients.
         let responses = join_all(connected.iter().map(|(info, member)| async move {

@@ -43,7 +43,7 @@ async fn issue(
 ) -> Result<(), Failure> {
     overwrite.check(&out.join("key.pem"))?;
     let client = connect(connection).await?;
-    let endpoints = join_endpoints(&client.members().await?.1);
+    let endpoints = join_endpoints(&client.members().await?.body);
 
     // Check the destination before the certificate is issued, because a certificate is useless if
     // its files cannot be written.

@@ -2,7 +2,7 @@
 
 use raft_kv::monitoring::{Info, TransferCounts, TransferStatus};
 use raft_kv::quota::Usage;
-use raft_kv::{KeyRange, NodeId};
+use raft_kv::{KeyRange, NodeId, Reply};
 use serde::Serialize;
 
 use crate::args::{CompactArgs, ConnectArgs, MoveLeaderArgs, StatusArgs, VersionArgs};
@@ -18,7 +18,7 @@ use crate::output::{Output, TransferJson, transfer_json};
 
 pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect_without_leader(&args.connect).await?;
-    let ask = async || client.info().await.map(|(_, info)| info);
+    let ask = async || client.info().await.map(|Reply { body: info, .. }| info);
     let info = info_after_election(args.connect.timeout, ask).await?;
     let overview = Overview::load(&args.connect, &client, &info).await;
 
@@ -158,7 +158,7 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
 
     let request = async {
         let client = connect(&connection).await?;
-        let (_, info) = client.info().await?;
+        let info = client.info().await?.body;
         Ok::<_, Failure>((info.version, info.cluster_version))
     };
     let silent = |_| Err(Failure::new(Kind::NotDone, "no member has responded in time"));

@@ -37,7 +37,7 @@ async fn endpoints(args: &ConnectArgs) -> Result<Vec<String>, Failure> {
         return parse_endpoints(list);
     }
     let client = connect_without_leader(args).await?;
-    let (_, info) = client.info().await?;
+    let info = client.info().await?.body;
     let (members, _) = member::list(&client, info.leader).await?;
     Ok(members.into_iter().map(|member| member.record.addr).collect())
 }
@@ -57,7 +57,7 @@ async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     };
 
     // The read has brought the member's state up to date.
-    let (_, info) = client.info().await.map_err(error_text)?;
+    let info = client.info().await.map_err(error_text)?.body;
     if let Some((_, problem)) = write_problem(&info) {
         return Err(problem);
     }

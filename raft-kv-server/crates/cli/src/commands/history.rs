@@ -10,7 +10,7 @@ use raft_kv::history::{
     UndoPreview, UndoRequest,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, KeyRange, KeyValue, NodeId, Revision};
+use raft_kv::{Client, KeyRange, KeyValue, NodeId, Reply, Revision};
 use serde::Serialize;
 
 use super::moment::given_revision;
@@ -88,7 +88,7 @@ async fn print_changes(
 
     loop {
         request.limit = limit.saturating_sub(count);
-        let (_, mut page) = client.history(request.clone()).await?;
+        let mut page = client.history(request.clone()).await?.body;
         if !page.changes.iter().all(is_wanted) {
             // Later pages have only older changes, so the list is complete.
             page.changes.retain(is_wanted);
@@ -165,7 +165,7 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let mut counts = DiffCounts::default();
     let mut hidden = 0;
     let (from, to) = loop {
-        let (_, page) = client.diff(request.clone()).await?;
+        let page = client.diff(request.clone()).await?.body;
 
         let size =
             |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
@@ -240,7 +240,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let given = args.reason.text.as_ref().map_or(String::new(), |text| format!(": {text}"));
     let reason = format!("undo of revision {revision}{given}");
     let client = connect(&args.connect).await?.with_reason(reason);
-    let (_, preview) = client.preview_undo(request.clone()).await?;
+    let preview = client.preview_undo(request.clone()).await?.body;
 
     if args.dry_run {
         let force = if preview.conflicting_keys > 0 && !args.force {
@@ -270,7 +270,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
         request.overwrite_until = preview.revision;
     }
 
-    let (header, keys) = client.undo(request).await?;
+    let Reply { header, body: keys } = client.undo(request).await?;
     let made = header.revision;
     output.print(
         || Summary::Undone { undone: revision, keys, revision: made, kept_keys: preview.kept_keys },

@@ -10,7 +10,7 @@ use raft_kv::kv::SortOrder;
 use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{
     DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection,
-    Revision,
+    Reply, Revision,
 };
 use serde::Serialize;
 
@@ -117,7 +117,7 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
     };
 
     let request = put_request(&args.put, args.encoding, value)?;
-    let (header, response) =
+    let Reply { header, body: response } =
         args.reason.of(connect(&args.connect).await?).put_with(request).await?;
 
     output.print(
@@ -176,7 +176,7 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
 
     let is_missing_key =
         |response: &RangeResponse| request.range.is_single() && response.count == 0;
-    let (header, response) =
+    let Reply { header, body: response } =
         client.range(request.clone()).await.map_err(|error| range_failure(error, &request))?;
 
     if args.raw {
@@ -245,7 +245,7 @@ struct DeleteJson {
 /// `raft-kv del`. Deleting nothing is not an error.
 pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Failure> {
     let request = delete_request(&args.delete, args.encoding)?;
-    let (header, response) =
+    let Reply { header, body: response } =
         args.reason.of(connect(&args.connect).await?).delete_with(request).await?;
     output.print(
         || DeleteJson {

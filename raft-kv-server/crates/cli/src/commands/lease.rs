@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv::kv::LeaseStatus;
-use raft_kv::{Client, LeaseId, Rejection};
+use raft_kv::{Client, LeaseId, Rejection, Reply};
 
 use crate::args::{LeaseArgs, LeaseCommand};
 use crate::bytes_arg::escape;
@@ -35,7 +35,7 @@ async fn grant(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let requested = Duration::from_secs(seconds.max(0).unsigned_abs());
-    let (header, id, ttl) = client.grant_lease_with(id, requested).await?;
+    let Reply { header, body: (id, ttl) } = client.grant_lease_with(id, requested).await?;
 
     output.print(
         || Summary::LeaseGranted {
@@ -61,13 +61,13 @@ async fn show(
     with_keys: bool,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (_, status) = client.lease_time_to_live(id, with_keys).await?;
+    let status = client.lease_time_to_live(id, with_keys).await?.body;
     let status = existing(status, id)?;
     output.print(|| lease_status_json(&status, with_keys), || status_text(&status))
 }
 
 async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
-    let (header, leases) = client.leases().await?;
+    let Reply { header, body: leases } = client.leases().await?;
 
     let summaries = leases
         .iter()
@@ -92,7 +92,7 @@ async fn keep_alive(
 
     loop {
         let renewed = match client.keep_lease_alive(id).await {
-            Ok((_, status)) => Ok(existing(status, id)?),
+            Ok(Reply { body: status, .. }) => Ok(existing(status, id)?),
             Err(error) => Err(Failure::from(error)),
         };
 

@@ -7,7 +7,7 @@ use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole};
 use raft_kv::config::{check_addr, check_name};
 use raft_kv::monitoring::Info;
 use raft_kv::serving::check_room;
-use raft_kv::{Client, NodeId, Rejection};
+use raft_kv::{Client, NodeId, Rejection, Reply};
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
 use crate::connect::{
@@ -48,7 +48,7 @@ async fn print_members(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let ask = async || client.info().await.map(|(_, info)| info);
+    let ask = async || client.info().await.map(|Reply { body: info, .. }| info);
     let info = info_after_election(connection.timeout, ask).await?;
 
     let (members, status) = survey(connection, client, &info).await?;
@@ -61,20 +61,20 @@ async fn update(
     addr: &str,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (_, members) = client.members().await?;
+    let members = client.members().await?.body;
     let id = find(&members, member)?;
     let addr = parse_endpoint(addr)?;
     let member = members.into_iter().find(|member| member.record.id == id);
     let record = member.ok_or(Rejection::MemberNotFound { id })?.record;
 
     let what = format!("now has the address {addr}");
-    let (_, members) = client.update_member(MemberRecord { addr, ..record }).await?;
+    let members = client.update_member(MemberRecord { addr, ..record }).await?.body;
     print_change(client, id, &what, &members, output).await
 }
 
 async fn promote(client: &Client, member: &str, output: &mut Output) -> Result<(), Failure> {
     let id = resolve(client, member).await?;
-    let (_, members) = client.promote_member(id).await?;
+    let members = client.promote_member(id).await?.body;
     print_change(client, id, "is now a voter", &members, output).await
 }
 
@@ -93,7 +93,7 @@ async fn remove(
         found => found?,
     };
 
-    let (_, remaining) = client.remove_member(id, force).await?;
+    let remaining = client.remove_member(id, force).await?.body;
     let what = "is permanently removed; its data directory can be deleted";
     print_change(client, id, what, &remaining, output).await
 }
@@ -127,11 +127,12 @@ pub async fn survey(
 /// state of the contacted member.
 pub async fn list(client: &Client, leader: Option<NodeId>) -> Result<(Vec<Member>, bool), Failure> {
     if leader.is_some()
-        && let Ok(Ok((_, members))) = tokio::time::timeout(LEADER_TIMEOUT, client.members()).await
+        && let Ok(Ok(Reply { body: members, .. })) =
+            tokio::time::timeout(LEADER_TIMEOUT, client.members()).await
     {
         return Ok((members, false));
     }
-    Ok((client.local_members().await?.1, true))
+    Ok((client.local_members().await?.body, true))
 }
 
 /// Prints the result of a change. The output is valid even if the leader is unknown.
@@ -143,7 +144,7 @@ async fn print_change(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let leader = if output.json() {
-        client.info().await.ok().and_then(|(_, info)| info.leader)
+        client.info().await.ok().and_then(|Reply { body: info, .. }| info.leader)
     } else {
         None
     };
@@ -159,7 +160,7 @@ async fn add(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let addr = parse_endpoint(addr)?;
-    let (_, members) = client.members().await?;
+    let members = client.members().await?.body;
     check_available(&members, name, &addr)?;
 
     let command = join_command(Some((name, &addr)), &join_endpoints(&members));
@@ -200,7 +201,7 @@ pub fn join_endpoints(members: &[Member]) -> Vec<String> {
 
 /// The ID of the member with this ID or name.
 pub async fn resolve(client: &Client, given: &str) -> Result<NodeId, Failure> {
-    let (_, members) = client.members().await?;
+    let members = client.members().await?.body;
     find(&members, given)
 }
 

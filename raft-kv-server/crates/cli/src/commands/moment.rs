@@ -18,7 +18,7 @@ pub async fn revision_of(
 
     // An empty diff resolves the moment without reading any keys.
     let nothing = DiffRequest::new(moment.clone(), moment.clone()).range(range).count_only(true);
-    Ok(client.diff(nothing).await?.1.from)
+    Ok(client.diff(nothing).await?.body.from)
 }
 
 /// Like [`revision_of`], for an option.

@@ -164,8 +164,8 @@ pub struct NodeList {
 impl NodeList {
     pub async fn load(client: &Client) -> Result<Self, Failure> {
         let status = client.ca_status().await?;
-        let (_, members) = client.members().await?;
-        let leader = client.info().await?.1.leader;
+        let members = client.members().await?.body;
+        let leader = client.info().await?.body.leader;
         Ok(Self::of(status, &members, leader))
     }
 

@@ -16,7 +16,7 @@ use raft_kv::orchestration::{
     SystemClock, WorkerState,
 };
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, Error, NodeId};
+use raft_kv::{Client, Error, NodeId, Reply};
 use serde::Serialize;
 
 use crate::args::ConnectArgs;
@@ -242,8 +242,8 @@ impl Overview {
             status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust: trust.unwrap_or_default(),
-            history: history.unwrap_or_default().map(|(_, usage)| usage),
-            points: points.unwrap_or_default().map(|(_, list)| list.points.len()),
+            history: history.unwrap_or_default().map(|Reply { body: usage, .. }| usage),
+            points: points.unwrap_or_default().map(|Reply { body: list, .. }| list.points.len()),
             fleet: fleet.unwrap_or_default(),
             unknown: parts.into_iter().flatten().collect(),
             alerts: alerts.unwrap_or_default(),

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
 use raft_kv::history::Retention;
 use raft_kv::quota::Usage;
+use raft_kv::{Client, Reply};
 use serde::Serialize;
 
 use crate::args::{HistoryLimitArgs, QuotaArgs, QuotaCommand};
@@ -17,7 +17,7 @@ use crate::output::retention::{history_json, history_text};
 
 pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
-    let (header, usage) = match &args.command {
+    let Reply { header, body: usage } = match &args.command {
         QuotaCommand::Set { quota } => client.set_quota(quota.0).await?,
         QuotaCommand::History(limits) => return history(&client, limits, output).await,
     };
@@ -30,7 +30,7 @@ async fn history(
     limits: &HistoryLimitArgs,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (_, mut usage) = client.retention().await?;
+    let mut usage = client.retention().await?.body;
     if limits.age.is_some() || limits.revisions.is_some() || limits.bytes.is_some() {
         let before = usage.retention;
         let new = Retention {
@@ -38,7 +38,7 @@ async fn history(
             revisions: limits.revisions.map_or(before.revisions, |revisions| revisions.0),
             bytes: limits.bytes.unwrap_or(before.bytes),
         };
-        (_, usage) = client.set_retention(new).await?;
+        Reply { body: usage, .. } = client.set_retention(new).await?;
     }
     output.print(|| history_json(&usage), || history_text(&usage))
 }

@@ -13,7 +13,7 @@ use raft_kv::history::{
 use raft_kv::monitoring::JobProgress;
 use raft_kv::serving::SecretRollbackExt;
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, Error, KeyRange, KeyValue};
+use raft_kv::{Client, Error, KeyRange, KeyValue, Reply};
 use serde::Serialize;
 
 use super::moment::given_revision;
@@ -83,7 +83,7 @@ async fn create_point(
     new: NewPoint,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (_, point) = client.create_point(name, new).await?;
+    let point = client.create_point(name, new).await?.body;
     output.print(
         || point_json(&point),
         || format!("created rollback point {} at revision {}\n", point.name, point.revision),
@@ -92,7 +92,7 @@ async fn create_point(
 
 async fn list_points(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let now = SystemTime::now();
-    let (_, list) = client.points().await?;
+    let list = client.points().await?.body;
 
     output.print(
         || PointListJson {
@@ -116,7 +116,7 @@ async fn show_point(client: &Client, name: &str, output: &mut Output) -> Result<
 }
 
 async fn remove_point(client: &Client, name: &str, output: &mut Output) -> Result<(), Failure> {
-    let (_, point) = client.remove_point(name).await?;
+    let point = client.remove_point(name).await?.body;
     output.print(
         || Summary::PointRemoved { name: &point.name, removed: true },
         || format!("rollback point {} removed\n", point.name),
@@ -286,7 +286,7 @@ async fn show_progress(client: &Client) -> Infallible {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // The rollback's own request reports any problem with the connection.
-        match client.info().await.ok().and_then(|(_, info)| info.job) {
+        match client.info().await.ok().and_then(|Reply { body: info, .. }| info.job) {
             Some(JobProgress { done, total: total @ Some(_), .. }) => {
                 bar.count("rollback", done, total);
             }
@@ -318,7 +318,7 @@ impl<'a> DiffPages<'a> {
 
     async fn next(&mut self) -> Result<Option<DiffPage>, Failure> {
         let Some(request) = self.request.take() else { return Ok(None) };
-        let (_, mut page) = self.client.diff(request.clone()).await?;
+        let mut page = self.client.diff(request.clone()).await?.body;
 
         self.counts = self.counts.plus(page.counts);
         self.point_revision = page.from;
@@ -497,7 +497,7 @@ fn difference_text(difference: &KeyChange, purpose: Preview) -> String {
 
 /// The rollback point with this name.
 async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
-    let list = client.points().await?.1;
+    let list = client.points().await?.body;
     list.points.into_iter().find(|point| point.name == name).ok_or_else(|| unknown_point(name))
 }
 

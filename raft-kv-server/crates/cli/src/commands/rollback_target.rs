@@ -35,7 +35,7 @@ impl Target {
     /// Resolves what the user has typed, for a rollback of the keys below `prefix`. The name of an
     /// existing point takes precedence, even if it looks like a time or a revision.
     pub async fn parse(client: &Client, text: &str, prefix: &Bytes) -> Result<Self, Failure> {
-        let points = client.points().await?.1.points;
+        let points = client.points().await?.body.points;
         let named = |name: &str| points.iter().find(|point| point.name == name).cloned();
         if let Some(point) = named(text) {
             return Ok(Self::Point(point));
@@ -90,7 +90,7 @@ impl Target {
         let prefix = Some(prefix.clone()).filter(|prefix| !prefix.is_empty());
         let revision = match self {
             Self::Point(point) => {
-                return Ok(client.rollback_with(&point.name, prefix, secrets).await?.1);
+                return Ok(client.rollback_with(&point.name, prefix, secrets).await?.body);
             }
             Self::Revision(revision) => *revision,
         };
@@ -105,7 +105,7 @@ impl Target {
         let result = client.rollback_with(&name, prefix, secrets).await;
         // Only administrators can remove points. If this fails, the point expires.
         let _ = client.remove_point(&name).await;
-        Ok(result?.1)
+        Ok(result?.body)
     }
 }
 

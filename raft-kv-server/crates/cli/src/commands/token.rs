@@ -151,12 +151,12 @@ async fn role_of_token(client: &Client, given: &str) -> Result<Role, Failure> {
 
 /// The command that uses a token, to be run on the new node.
 async fn command(client: &Client, role: Role) -> Result<String, Failure> {
-    let members = client.members().await?.1;
+    let members = client.members().await?.body;
     let mut endpoints = join_endpoints(&members);
     if role == Role::Worker {
         // Give a worker only one address, so that it learns about no member other than the one it
         // connects to.
-        let connected = client.info().await?.0.member;
+        let connected = client.info().await?.header.member;
         let client_addr = |member: &Member| {
             Some(
                 member.record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned(),

@@ -40,7 +40,7 @@ async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision,
     };
     match client.range(request.clone()).await {
         Err(Error::NotDone(NotDone::NoLeader)) => {
-            let (header, _) = client.range(RangeRequest { serializable: true, ..request }).await?;
+            let header = client.range(RangeRequest { serializable: true, ..request }).await?.header;
             tracing::warn!(
                 "the cluster has no leader; watching changes after revision {}, the latest \
                  revision on this member",
@@ -48,7 +48,7 @@ async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision,
             );
             Ok(header.revision)
         }
-        read => Ok(read?.0.revision),
+        read => Ok(read?.header.revision),
     }
 }
 

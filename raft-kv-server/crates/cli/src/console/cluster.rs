@@ -26,7 +26,7 @@ pub async fn page(console: Shared) -> Response {
 
 async fn content(console: &Console) -> Result<Markup, Failure> {
     let Console { client, connect, .. } = console;
-    let (_, info) = client.info().await?;
+    let info = client.info().await?.body;
 
     let members = member::survey(connect, client, &info);
     let alerts = async {

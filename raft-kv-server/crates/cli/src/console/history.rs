@@ -11,7 +11,7 @@ use raft_kv::history::{
     DiffRequest, HistoryPage, HistoryRequest, Moment, SecretRollback, UndoRequest,
 };
 use raft_kv::serving::limits::ORCHESTRATION_PREFIX;
-use raft_kv::{KeyRange, Revision};
+use raft_kv::{KeyRange, Reply, Revision};
 
 use super::changes::{Authors, MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
@@ -68,7 +68,7 @@ async fn read(
     request: HistoryRequest,
     is_complete: impl Fn(&HistoryPage) -> bool,
 ) -> Result<HistoryPage, Failure> {
-    let mut all = console.client.history(request.clone().limit(MAX_CHANGES as u64)).await?.1;
+    let mut all = console.client.history(request.clone().limit(MAX_CHANGES as u64)).await?.body;
 
     for _ in 1..MAX_REQUESTS {
         let is_enough = all.changes.len() >= MAX_CHANGES || is_complete(&all);
@@ -78,7 +78,7 @@ async fn read(
         let Some(next) = all.next.clone() else { break };
 
         let limit = (MAX_CHANGES - all.changes.len()) as u64;
-        let (_, page) = console.client.history(request.clone().limit(limit).page(next)).await?;
+        let page = console.client.history(request.clone().limit(limit).page(next)).await?.body;
         all.changes.extend(page.changes);
         all.next = page.next;
     }
@@ -209,8 +209,11 @@ pub async fn preview_undo(console: Shared, fields: Fields) -> Response {
 async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let scope = Scope::of(fields)?;
     let revision = fields.revision("revision")?;
-    let (_, preview) =
-        console.client.preview_undo(UndoRequest::new(revision).range(scope.range.clone())).await?;
+    let preview = console
+        .client
+        .preview_undo(UndoRequest::new(revision).range(scope.range.clone()))
+        .await?
+        .body;
 
     let has_conflicts = preview.conflicting_keys > 0;
     Ok(html! {
@@ -246,7 +249,7 @@ pub async fn undo(console: Shared, body: Bytes) -> Response {
         let request = UndoRequest::new(form.revision("revision")?).range(scope.range.clone());
 
         let client = console.client.clone().with_reason(form.text("reason"));
-        let (header, keys) =
+        let Reply { header, body: keys } =
             client.undo(request.clone().overwrite_until(form.revision("seen")?)).await?;
         Ok(if keys > 0 {
             scope.link("change", header.revision)
@@ -282,7 +285,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let mut kept = KeptCounts::default();
     let mut authors = RevertedAuthors::default();
     for _ in 0..MAX_REQUESTS {
-        let (_, page) = console.client.diff(request.clone().page(next)).await?;
+        let page = console.client.diff(request.clone().page(next)).await?.body;
         keys += page.changes.len() as u64;
         kept = kept.plus(page.counts.kept);
         page.changes.iter().for_each(|change| authors.add(change));
@@ -342,7 +345,7 @@ async fn has_changed(
 
     let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone());
     let request = request.for_rollback(true).limit(1);
-    let (_, page) = console.client.diff(request).await?;
+    let page = console.client.diff(request).await?.body;
     Ok(!page.changes.is_empty() || page.next.is_some())
 }
 
@@ -362,7 +365,7 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
         let prefix = form.bytes("prefix")?;
         let client = console.client.clone().with_reason(form.text("reason"));
 
-        let points = client.points().await?.1.points;
+        let points = client.points().await?.body.points;
         let target = Target::at(points, revision.saturating_sub(1), &prefix);
         let result = target.roll_back(&client, &prefix, SecretRollback::Check).await?;
         Ok(if result.events > 0 {

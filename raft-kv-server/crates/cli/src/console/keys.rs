@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use raft_kv::history::HistoryRequest;
 use raft_kv::kv::{TreeEntry, TreeRequest};
 use raft_kv::limits::MAX_VALUE_BYTES;
-use raft_kv::{Compare, KeyRange, KeyValue, PutRequest, Txn, TxnOp};
+use raft_kv::{Compare, KeyRange, KeyValue, PutRequest, Reply, Txn, TxnOp};
 
 use super::changes::revision_link;
 use super::context::{Console, Fields, Shared};
@@ -50,14 +50,14 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     let prefix = fields.bytes("prefix")?;
     let request = TreeRequest::default().prefix(prefix.clone()).search(fields.bytes("search")?);
 
-    let mut page = console.client.tree(request.clone().page(fields.bytes("page")?)).await?.1;
+    let mut page = console.client.tree(request.clone().page(fields.bytes("page")?)).await?.body;
     // A search may have to skip many keys before it finds the first match.
     for _ in 1..MAX_SEARCH_REQUESTS {
         if !page.entries.is_empty() {
             break;
         }
         let Some(next) = page.next.clone() else { break };
-        page = console.client.tree(request.clone().page(next)).await?.1;
+        page = console.client.tree(request.clone().page(next)).await?.body;
     }
 
     let row = |entry: &TreeEntry| {
@@ -225,7 +225,7 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
     let last_change =
         HistoryRequest::new(KeyRange::key(key.clone())).revision(kv.mod_revision).limit(1);
     let by =
-        console.client.history(last_change).await?.1.changes.pop().and_then(|change| change.by);
+        console.client.history(last_change).await?.body.changes.pop().and_then(|change| change.by);
     let shown = shown_value(&kv);
 
     // Tasks and state can only be changed through their own API.
@@ -284,7 +284,7 @@ async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i6
     let revision = form.revision("revision")?;
 
     let request = Txn::new().when([Compare::mod_revision(key).equals(revision)]).then([operation]);
-    let (header, response) =
+    let Reply { header, body: response } =
         console.client.clone().with_reason(form.text("reason")).txn(request).await?;
 
     let why = match revision {

@@ -104,7 +104,7 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     let (_, period) =
         *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
 
-    let (_, mut members) = console.client.local_members().await?;
+    let mut members = console.client.local_members().await?.body;
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let mut requests = Vec::new();
     for member in &members {

@@ -27,8 +27,8 @@ pub async fn create(console: Shared, body: Bytes) -> Response {
 }
 
 async fn content(console: &Console) -> Result<Markup, Failure> {
-    let (_, info) = console.client.info().await?;
-    let mut points = console.client.points().await?.1.points;
+    let info = console.client.info().await?.body;
+    let mut points = console.client.points().await?.body.points;
     points.sort_by_key(|point| -point.revision);
 
     let header = ["Name", "Revision", "Created", "By", "Comment", "Changes since"];

@@ -31,7 +31,7 @@ async fn preview_content(console: &Console, fields: &Fields) -> Result<Markup, F
     let Object { key, name, version, .. } = reverted(console, fields).await?;
     let revision = fields.revision("revision")?;
     let request = DiffRequest::new(Moment::Revision(version), Moment::Revision(revision - 1));
-    let (_, page) = console.client.diff(request.range(KeyRange::key(key.stored_key()))).await?;
+    let page = console.client.diff(request.range(KeyRange::key(key.stored_key()))).await?.body;
 
     Ok(html! {
         h1 { "Revert " (text(&key.kind)) " " (text(name)) }

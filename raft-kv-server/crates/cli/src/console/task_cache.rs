@@ -99,7 +99,7 @@ impl TaskCache {
             let request = HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX))
                 .revision(object.version)
                 .limit(1);
-            let change = client.history(request).await?.1.changes.pop();
+            let change = client.history(request).await?.body.changes.pop();
             deployments.push((object.clone(), change.and_then(|change| change.by)));
         }
 

@@ -152,7 +152,7 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
             .client
             .history(HistoryRequest::new(key).limit(SERVICE_CHANGES))
             .await?
-            .1
+            .body
             .changes;
     }
 

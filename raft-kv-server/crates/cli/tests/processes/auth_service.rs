@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use raft_kv::auth::hash_password;
 use raft_kv::certificates::{IssuedFor, NodeKey};
-use raft_kv::{Config, Node, PutRequest, Role, Tuning};
+use raft_kv::{Config, Node, PutRequest, Reply, Role, Tuning};
 use raft_kv_grpc::authpb::{self, Permission, UserAddOptions};
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;
@@ -67,7 +67,7 @@ async fn users_roles_and_logins() {
     use authpb::permission::Type::{Read, Readwrite, Write};
     let temp_dir = tempfile::tempdir().unwrap();
     let node = member(temp_dir.path()).await;
-    let (header, info) = node.client().info().await.unwrap();
+    let Reply { header, body: info } = node.client().info().await.unwrap();
     let etcd = EtcdApi::new(node.local(), header.cluster, info.member);
     let service = AuthService::new(etcd.clone());
     let admin = certificate(&node, IssuedFor::Administrator).await;

@@ -103,7 +103,7 @@ impl Loot {
         Self {
             root: RootKey::from_parts(&root.root, &key).unwrap(),
             join_token: client.join_token(Role::Client).await.unwrap(),
-            login: client.authenticate("root", "password").await.unwrap().1,
+            login: client.authenticate("root", "password").await.unwrap().body,
             replica: Member::start_command(join, &dir.join("rogue")).unwrap(),
             member,
             data_keys,

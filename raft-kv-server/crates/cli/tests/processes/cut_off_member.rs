@@ -91,7 +91,7 @@ impl Cluster {
         let endpoints = [self.last_addr.to_string(), self.healthy[0].addr.clone()];
         loop {
             let client = Client::connect(&endpoints, self.admin.credentials()).await.unwrap();
-            if client.info().await.unwrap().1.name == "last" {
+            if client.info().await.unwrap().body.name == "last" {
                 return client;
             }
         }
@@ -147,7 +147,8 @@ fn grpc_clients_are_sent_elsewhere() {
         lock(holder).await.unwrap().unwrap();
         campaign(holder).await.unwrap().unwrap();
         let (locking, campaigning) = (lock(waiter), campaign(waiter));
-        let queued = async || client.lease_time_to_live(waiter, true).await.unwrap().1.keys.len();
+        let queued =
+            async || client.lease_time_to_live(waiter, true).await.unwrap().body.keys.len();
         while queued().await < 2 {}
         let leader = needing_leader(LeaderRequest { name: "q/e".into() });
         let observed =

@@ -98,7 +98,7 @@ impl HostileWorkerFixture {
     /// writes, and session keys, which expire.
     async fn stored_by_others(&self) -> BTreeMap<Bytes, Bytes> {
         let all = RangeRequest::new(KeyRange::all());
-        let (_, found) = self.first.node.client().range(all).await.unwrap();
+        let found = self.first.node.client().range(all).await.unwrap().body;
         let (own, other) = (self.id.to_string(), self.other.to_string());
         let is_others = |key: &[u8]| {
             let key = String::from_utf8_lossy(key);

@@ -36,7 +36,7 @@ async fn start_rollback(member: &Member, client: &Client) -> Process {
     let command = spawn(command_on(&member.data_dir, &args));
 
     let staged =
-        async { while client.info().await.unwrap().1.job.is_none_or(|job| job.done == 0) {} };
+        async { while client.info().await.unwrap().body.job.is_none_or(|job| job.done == 0) {} };
     with_deadline("the rollback has staged some keys", staged).await;
     command
 }

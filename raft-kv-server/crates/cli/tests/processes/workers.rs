@@ -155,7 +155,7 @@ async fn worker_session_continues_after_leader_death() {
     })
     .await;
     poll_until("all members are voters", async || {
-        let (_, members) = first.node.client().members().await.unwrap();
+        let members = first.node.client().members().await.unwrap().body;
         members.iter().filter(|member| member.role == MemberRole::Voter).count() >= 3
     })
     .await;

@@ -14,7 +14,7 @@ use crate::etcd::kv::tests::{by, enable_auth, rejection};
 
 async fn keys(member: &TestMember, prefix: &str) -> usize {
     let range = raft_kv::RangeRequest::prefix(prefix.to_owned());
-    member.kv.range(range).await.unwrap().1.kvs.len()
+    member.kv.range(range).await.unwrap().body.kvs.len()
 }
 
 async fn until_keys(member: &TestMember, prefix: &str, count: usize) {
@@ -185,5 +185,5 @@ async fn a_lock_that_exceeds_the_quota_leaves_no_lease() {
 
     let locked = member.service.lock(by(&bob, LockRequest { name: "full".into(), lease: 0 })).await;
     assert!(locked.unwrap_err().message().contains("space exceeded"));
-    assert!(member.kv.leases().await.unwrap().1.is_empty());
+    assert!(member.kv.leases().await.unwrap().body.is_empty());
 }

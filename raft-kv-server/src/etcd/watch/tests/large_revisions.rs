@@ -27,7 +27,7 @@ async fn after_rollback() -> (TestMember, Revision) {
     member.kv.delete_with(DeleteRequest::prefix("a/")).await.unwrap();
     member.kv.delete_with(DeleteRequest::prefix("b/")).await.unwrap();
 
-    let (header, _) = member.kv.rollback("good", None).await.unwrap();
+    let header = member.kv.rollback("good", None).await.unwrap().header;
     member.put("a/last", "").await;
     (member, header.revision)
 }

@@ -94,17 +94,17 @@ impl TestMember {
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Revision {
-        self.kv.delete_with(DeleteRequest::key(key.to_owned())).await.unwrap().0.revision
+        self.kv.delete_with(DeleteRequest::key(key.to_owned())).await.unwrap().header.revision
     }
 
     async fn watchers(&self) -> u64 {
-        self.kv.info().await.unwrap().1.watchers
+        self.kv.info().await.unwrap().body.watchers
     }
 
     /// Puts several keys in one revision.
     async fn put_all(&self, keys: impl IntoIterator<Item = (String, Vec<u8>)>) -> Revision {
         let puts = keys.into_iter().map(|(key, value)| TxnOp::put(key, value));
-        self.kv.txn(Txn::new().then(puts)).await.unwrap().0.revision
+        self.kv.txn(Txn::new().then(puts)).await.unwrap().header.revision
     }
 
     fn open(&self) -> TestStream {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::TxnOpResponse;
+use raft_kv::{Reply, TxnOpResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -63,7 +63,7 @@ impl Run {
             false => TxnOp::Delete(DeleteRequest::key(key.clone())),
         };
         let request = Txn { success: ops.iter().map(op).collect(), ..Txn::default() };
-        let (header, response) = self.member.kv.txn(request).await.unwrap();
+        let Reply { header, body: response } = self.member.kv.txn(request).await.unwrap();
 
         let done = |response: &TxnOpResponse| !matches!(response, TxnOpResponse::Delete(gone) if gone.deleted == 0);
         let kept = response.responses.iter().map(done);

@@ -21,7 +21,7 @@ async fn create_keys(member: &TestMember, prefixes: &[&str], count: usize) -> Re
 }
 
 async fn roll_back(member: &TestMember) -> Revision {
-    member.kv.rollback("empty", None).await.unwrap().0.revision
+    member.kv.rollback("empty", None).await.unwrap().header.revision
 }
 
 /// The first response after the creation of a watcher, as text.
@@ -88,7 +88,7 @@ async fn a_rollback_in_several_steps_cancels_watches_too() {
 async fn an_undo_cancels_watches_below_the_configured_prefix() {
     let member = TestMember::with_tuning(tuning().kubernetes_prefix("/k3s/".to_owned())).await;
     let created = create_keys(&member, &["/k3s/", PODS], 2).await;
-    let undo = member.kv.undo(UndoRequest::new(created)).await.unwrap().0.revision;
+    let undo = member.kv.undo(UndoRequest::new(created)).await.unwrap().header.revision;
 
     let cancelled = format!("canceled 0, compacted {}", undo + 1);
     assert_eq!(first_response(&member, "/k3s/", undo).await, cancelled);

@@ -24,7 +24,7 @@ async fn logged_in(member: &TestMember) -> String {
     ] {
         member.kv.change_auth(change).await.unwrap();
     }
-    member.kv.authenticate("root", "p").await.unwrap().1
+    member.kv.authenticate("root", "p").await.unwrap().body
 }
 
 fn bearer(token: &str) -> CallerIdentity {
@@ -82,7 +82,7 @@ async fn a_token_does_not_expire_while_its_stream_is_open() {
     let ttl = raft_kv::serving::limits::MIN_AUTH_TOKEN_TTL;
     let member = TestMember::with_tuning(raft_kv::Tuning::default().auth_token_ttl(2 * ttl)).await;
     let idle = logged_in(&member).await;
-    let token = member.kv.authenticate("root", "p").await.unwrap().1;
+    let token = member.kv.authenticate("root", "p").await.unwrap().body;
     let mut stream = member.open_as(bearer(&token));
     assert_eq!(stream.created(watch("k")).await, 0);
     tokio::time::sleep(2 * ttl).await;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::Client;
 use raft_kv::orchestration::{Alert, AlertKind, Alerts, Clock as _, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_millis;
+use raft_kv::{Client, Reply};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::EndAlertRequest;
 use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
@@ -27,7 +27,7 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Alerts must be shown even if the cluster has no quorum, so the IDs remain after an error.
 pub async fn name_subjects(client: &Client, alerts: &mut [Alert]) {
     if alerts.iter().any(|alert| !alert.kind.is_stored())
-        && let Ok((_, members)) = client.local_members().await
+        && let Ok(Reply { body: members, .. }) = client.local_members().await
     {
         for member in members.iter().filter(|member| !member.record.is_announced()) {
             let id = member.record.id.to_string();

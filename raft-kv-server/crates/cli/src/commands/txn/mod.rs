@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use raft_kv::limits::MAX_REQUEST_BYTES;
-use raft_kv::{Revision, Txn, TxnOpResponse, TxnResponse};
+use raft_kv::{Reply, Revision, Txn, TxnOpResponse, TxnResponse};
 use serde::Serialize;
 
 use crate::args::TxnCommand;
@@ -36,7 +36,8 @@ pub async fn run(args: &TxnCommand, output: &mut Output) -> Result<(), Failure> 
     };
 
     let request = parse(&text)?;
-    let (header, response) = args.reason.of(connect(&args.connect).await?).txn(request).await?;
+    let Reply { header, body: response } =
+        args.reason.of(connect(&args.connect).await?).txn(request).await?;
     output.print(
         || TxnJson { revision: Some(header.revision), ..response_json(&response) },
         || response_text(&response),

@@ -187,7 +187,7 @@ func TestAnAdministratorAdmitsCallsAndRemovesAWorker(t *testing.T) {
 		t.Error("nodes of different clusters have accepted each other")
 	}
 
-	check(t, admin.RemoveNode(within(t), agent.ID()))
+	check(t, admin.RevokeNode(within(t), agent.ID()))
 	for ctx := within(t); err == nil; {
 		_, err = agent.Next(ctx)
 	}

@@ -92,10 +92,10 @@ func (c *Client) CreateToken(ctx context.Context, kind TokenKind, ttl time.Durat
 	return created.GetToken(), created.GetId(), err
 }
 
-// RemoveNode revokes the certificate of a worker or a client, like `raft-kv node rm`. A worker then
+// RevokeNode revokes the certificate of a worker or a client, like `raft-kv node rm`. A worker then
 // becomes down, and its record is deleted. The client must be an administrator.
-func (c *Client) RemoveNode(ctx context.Context, id string) error {
-	_, err := pb.NewTaskServiceClient(c).RemoveNode(ctx, &pb.RemoveNodeRequest{Id: id})
+func (c *Client) RevokeNode(ctx context.Context, id string) error {
+	_, err := pb.NewTaskServiceClient(c).RevokeNode(ctx, &pb.RevokeNodeRequest{Id: id})
 	return err
 }
 

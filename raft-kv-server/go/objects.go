@@ -202,8 +202,8 @@ func (k Kind[S]) write(
 // Delete deletes an object that was read before. It fails with [ErrConflict] if the object was
 // changed since, and with the reason "InUse" if another one refers to it.
 func (k Kind[S]) Delete(ctx context.Context, store Store, object *Object[S]) error {
-	request := &pb.DeleteObjectRequest{Key: k.Ref(object.ID), Version: object.Version}
-	_, err := store.batch(ctx, &Change{Change: &pb.Change_Delete{Delete: request}})
+	deletion := &pb.ObjectDeletion{Key: k.Ref(object.ID), Version: object.Version}
+	_, err := store.batch(ctx, &Change{Change: &pb.Change_Delete{Delete: deletion}})
 	return err
 }
 

@@ -77,13 +77,13 @@ func NewTask(service string, slot uint64, worker string, spec []byte) *Task {
 
 // CreateTask stores a task. Without an ID, it gets a random one.
 func CreateTask(task *Task) *Change {
-	return &Change{Change: &pb.Change_CreateTask{CreateTask: &pb.CreateTaskRequest{Task: task}}}
+	return &Change{Change: &pb.Change_CreateTask{CreateTask: &pb.NewTask{Task: task}}}
 }
 
 // StopTask makes the worker of a task stop it. The record stays, and shows when it has ended.
 func StopTask(task *Task) *Change {
-	request := &pb.SetDesiredRequest{Id: task.Id, Desired: Shutdown}
-	return &Change{Change: &pb.Change_SetDesired{SetDesired: request}}
+	desired := &pb.DesiredState{Id: task.Id, Desired: Shutdown}
+	return &Change{Change: &pb.Change_SetDesired{SetDesired: desired}}
 }
 
 // DeleteTask deletes a task in any state. Its worker stops it.

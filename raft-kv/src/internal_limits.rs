@@ -199,3 +199,6 @@ const _: () = {
 
 /// The shortest time without progress after which an archiver is overdue, however short its interval.
 pub const MIN_ARCHIVER_OVERDUE_TIME: Duration = Duration::from_secs(30);
+
+/// Memory that is reserved for the response to a change of tasks or objects, in bytes.
+pub const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;

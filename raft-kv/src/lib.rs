@@ -417,6 +417,7 @@ pub mod unix_time {
 pub mod serving {
     pub use raft_kv_consensus::ext::ProblemExt;
     pub use raft_kv_formats::ext::NodeConfigExt;
+    pub use raft_kv_formats::messages::OperatorChange;
     pub use raft_kv_net::{
         BudgetShare, ConnectionMemory, FairBudget, FairQueue, KnownSources, LiveTrust, MemoryPool,
         ResponseQueue, Turn, log_panic, run_handshake, source_of, with_reservation,
@@ -448,6 +449,7 @@ pub mod serving {
     pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::health::task_health::TaskError;
     pub use crate::orchestration::leader_tasks::start_worker_monitor;
+    pub use crate::orchestration::operator_changes::orchestrate;
     pub use crate::requests::access::token_uses::TokenInUse;
     pub use crate::requests::handlers::renewals::{ClusterTrust, TrustWatch};
     pub use crate::requests::handlers::watch_set::{RevisionPart, WatchSet};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raft_kv_formats::messages::policy::Effect;
-use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_formats::messages::{OperatorChange, Request, Response, ServiceResult};
 use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, JoinConn, PeerNet, PeerProver, RequestStream,
 };
@@ -16,12 +16,14 @@ use raft_kv_types::error::{AuthRejection, Error, Rejection};
 use raft_kv_types::{CaRequest, Caller, WatchBatch, WatchRequest};
 
 use crate::ca::enroll::Port;
+use crate::client::{LocalMember, WeakService};
 use crate::internal_limits::{
-    DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, UNCOUNTED_RESPONSE_BYTES,
-    WATCH_BATCH_BYTES,
+    DEFAULT_REQUEST_TIMEOUT, MAX_ITEM_PARTS, REQUEST_ITEM_BYTES, RESERVED_CHANGE_BYTES,
+    UNCOUNTED_RESPONSE_BYTES, WATCH_BATCH_BYTES,
 };
 use crate::member::network::receive_snapshot::receive_snapshot;
 use crate::member::requests_in_progress::{InProgress, RequestsInProgress};
+use crate::orchestration::operator_changes;
 use crate::requests::access::origin::{RequestOrigin, Reservation, stranger};
 use crate::requests::connection::{caller, encode_response, finish, origin, send_response, sender};
 use crate::requests::context::Service;
@@ -113,6 +115,7 @@ async fn serve_request(service: Arc<Service>, mut stream: RequestStream, served:
             };
             service.audit.record(&sender(&service, &stream), call, rejoined).await
         }
+        Ok(Request::Orchestrate(change)) => Box::pin(orchestrate(&service, &stream, change)).await,
         Ok(call) => {
             if respond(&service, &mut stream, call).await.is_ok() {
                 finish(&mut stream).await;
@@ -147,6 +150,8 @@ async fn receive_request(
                     frame_bytes + (count_parts(txn) * REQUEST_ITEM_BYTES).min(max_charge),
                 )?;
             }
+            // Even a short request can read and return a large spec.
+            Request::Orchestrate(_) => stream.charge(frame_bytes + RESERVED_CHANGE_BYTES)?,
             Request::Watch { with_authors: true, .. } => {
                 // Such a watch cannot put a batch back while it waits for memory to send it.
                 stream.charge(frame_bytes + WATCH_BATCH_BYTES)?;
@@ -218,6 +223,16 @@ async fn carry_out(
         }
         (answered, _) => answered,
     }
+}
+
+async fn orchestrate(
+    service: &Arc<Service>,
+    stream: &RequestStream,
+    change: OperatorChange,
+) -> ServiceResult {
+    let local = LocalMember::new(WeakService::new(service)).with_origin(origin(service, stream)?);
+    let changed = operator_changes::serve(&local, change).await?;
+    Ok((service.member.current_header()?, Response::Orchestrated(changed.map(Box::new))))
 }
 
 async fn serve_watch(

@@ -70,6 +70,7 @@
 mod crash_loops;
 mod fleet_status;
 pub(crate) mod leader_tasks;
+pub(crate) mod operator_changes;
 mod stored_alerts;
 mod system_clock;
 

@@ -16,7 +16,7 @@ use raft_kv::orchestration::{
 use raft_kv::serving::limits::DEFAULT_HEARTBEAT;
 use raft_kv::{Client, RangeRequest, Role};
 use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::CreateObjectRequest;
+use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_types::KeyFamily;
@@ -211,12 +211,8 @@ impl<'a> Fleet<'a> {
             let image = String::from_iter((0..SPEC_BYTES).map(|_| rand::random_range('a'..='z')));
             let spec = json!({ "image": image, "replicas": replicas }).to_string();
             let object =
-                Some(messages::object(Object::new(ObjectKey::new("service", &name), &name, spec)));
-            state
-                .clone()
-                .create_object(CreateObjectRequest { object, ..Default::default() })
-                .await
-                .map(drop)
+                messages::object(Object::new(ObjectKey::new("service", &name), &name, spec));
+            state.clone().apply(messages::apply_one(Change::Create(object))).await.map(drop)
         };
         Ok(stream::iter(names).map(Ok).try_for_each_concurrent(64, create).await?)
     }

@@ -32,11 +32,8 @@ impl Requests {
         let all = (0..OBJECTS).map(|number| (MANY, number.to_string()));
         let creates = stream::iter(all.chain([(ONE, ONE.to_owned())])).map(async |(kind, id)| {
             let object = Object::new(ObjectKey::new(kind, &id), id, spec.clone());
-            let object = Some(messages::object(object));
-            client
-                .clone()
-                .create_object(pb::CreateObjectRequest { object, ..Default::default() })
-                .await
+            let create = pb::change::Change::Create(messages::object(object));
+            client.clone().apply(messages::apply_one(create)).await
         });
         creates.buffer_unordered(WRITERS / 2).try_for_each(async |_| Ok(())).await.map_err(message)
     }

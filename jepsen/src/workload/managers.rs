@@ -11,7 +11,7 @@ use raft_kv::{Client, Error, Header, RangeRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
-use raft_kv_grpc::raftkv::{self, AcquireFenceRequest, ApplyRequest, DeleteObjectRequest};
+use raft_kv_grpc::raftkv::{self, AcquireFenceRequest, ApplyRequest, ObjectDeletion};
 use raft_kv_grpc::v3electionpb::CampaignRequest;
 use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
 use rand::Rng;
@@ -89,7 +89,7 @@ async fn write(client: &mut RecordingClient, term: u64) {
             }
             Some(Object { key, version, .. }) if delete => {
                 let key = Some(messages::reference(key));
-                Change::Delete(DeleteObjectRequest { key, version, ..Default::default() })
+                Change::Delete(ObjectDeletion { key, version })
             }
             Some(object) => {
                 Change::Update(messages::object(Object { spec: spec.into(), ..object }))

@@ -13,8 +13,10 @@ use std::time::Duration;
 use raft_kv::orchestration::{Orchestrator, Page, SystemClock, Task, TaskBy, TaskState};
 use raft_kv::{Client, Header};
 use raft_kv_grpc::orchestration_messages as messages;
+use raft_kv_grpc::raftkv::change::Change;
+use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
-use raft_kv_grpc::raftkv::{AssignTaskRequest, CreateTaskRequest, SetDesiredRequest};
+use raft_kv_grpc::raftkv::{CreateTaskRequest, DesiredState, TaskAssignment};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
@@ -97,12 +99,9 @@ async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task)
 
     if let Some(channel) = client.channel().await {
         let (id, desired) = (task.id.clone(), messages::state(TaskState::Complete));
-        let request = SetDesiredRequest { id, desired, ..Default::default() };
+        let request = messages::apply_one(Change::SetDesired(DesiredState { id, desired }));
         let operation = async |_| {
-            Ok((
-                Header::default(),
-                grpc(TaskServiceClient::new(channel).set_desired(request)).await?,
-            ))
+            Ok((Header::default(), grpc(StateServiceClient::new(channel).apply(request)).await?))
         };
         client
             .operate(Event::new(Function::Retire).with_key(task.id.as_str()), operation, |_, _| {})
@@ -129,9 +128,9 @@ fn number(state: TaskState) -> usize {
 async fn claim(client: &mut RecordingClient, id: &str, node: String) {
     let Some(channel) = client.channel().await else { return };
     let invoke = Event::new(Function::Claim).with_key(id).with_value(node.as_str());
-    let request = AssignTaskRequest { id: id.to_owned(), node, ..Default::default() };
+    let request = messages::apply_one(Change::Assign(TaskAssignment { id: id.to_owned(), node }));
     let operation = async |_| {
-        Ok((Header::default(), grpc(TaskServiceClient::new(channel).assign_task(request)).await?))
+        Ok((Header::default(), grpc(StateServiceClient::new(channel).apply(request)).await?))
     };
     client.operate(invoke, operation, |_, _| {}).await;
 }

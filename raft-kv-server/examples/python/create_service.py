@@ -11,4 +11,5 @@ cert_dir, endpoint, name, command, replicas = sys.argv[1:]
 spec = json.dumps({"command": command, "replicas": int(replicas)}).encode()
 service = pb.StateObject(key=pb.StateRef(kind="service", id=name), name=name, spec=spec)
 with connect(cert_dir, endpoint) as channel:
-    rpc.StateServiceStub(channel).CreateObject(pb.CreateObjectRequest(object=service), timeout=10)
+    request = pb.ApplyRequest(changes=[pb.Change(create=service)])
+    rpc.StateServiceStub(channel).Apply(request, timeout=10)

@@ -729,318 +729,6 @@ func (*AcquireFenceResponse) Descriptor() ([]byte, []int) {
 
 // In every change, `fence` is the term of the orchestrator's leader, or 0 for no fence, and `fence_name` is the name
 // of its election. The change is rejected once a later term has acquired this fence.
-type CreateObjectRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Object        *StateObject           `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
-	Fence         uint64                 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,3,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CreateObjectRequest) Reset() {
-	*x = CreateObjectRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CreateObjectRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CreateObjectRequest) ProtoMessage() {}
-
-func (x *CreateObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CreateObjectRequest.ProtoReflect.Descriptor instead.
-func (*CreateObjectRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *CreateObjectRequest) GetObject() *StateObject {
-	if x != nil {
-		return x.Object
-	}
-	return nil
-}
-
-func (x *CreateObjectRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *CreateObjectRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type CreateObjectResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Object        *StateObject           `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CreateObjectResponse) Reset() {
-	*x = CreateObjectResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CreateObjectResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CreateObjectResponse) ProtoMessage() {}
-
-func (x *CreateObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CreateObjectResponse.ProtoReflect.Descriptor instead.
-func (*CreateObjectResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *CreateObjectResponse) GetObject() *StateObject {
-	if x != nil {
-		return x.Object
-	}
-	return nil
-}
-
-type UpdateObjectRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Object        *StateObject           `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
-	Fence         uint64                 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,3,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *UpdateObjectRequest) Reset() {
-	*x = UpdateObjectRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *UpdateObjectRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*UpdateObjectRequest) ProtoMessage() {}
-
-func (x *UpdateObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use UpdateObjectRequest.ProtoReflect.Descriptor instead.
-func (*UpdateObjectRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *UpdateObjectRequest) GetObject() *StateObject {
-	if x != nil {
-		return x.Object
-	}
-	return nil
-}
-
-func (x *UpdateObjectRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *UpdateObjectRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type UpdateObjectResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Object        *StateObject           `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *UpdateObjectResponse) Reset() {
-	*x = UpdateObjectResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *UpdateObjectResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*UpdateObjectResponse) ProtoMessage() {}
-
-func (x *UpdateObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use UpdateObjectResponse.ProtoReflect.Descriptor instead.
-func (*UpdateObjectResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *UpdateObjectResponse) GetObject() *StateObject {
-	if x != nil {
-		return x.Object
-	}
-	return nil
-}
-
-type DeleteObjectRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           *StateRef              `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Version       int64                  `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	Fence         uint64                 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,4,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteObjectRequest) Reset() {
-	*x = DeleteObjectRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteObjectRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteObjectRequest) ProtoMessage() {}
-
-func (x *DeleteObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteObjectRequest.ProtoReflect.Descriptor instead.
-func (*DeleteObjectRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *DeleteObjectRequest) GetKey() *StateRef {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
-func (x *DeleteObjectRequest) GetVersion() int64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *DeleteObjectRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *DeleteObjectRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type DeleteObjectResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteObjectResponse) Reset() {
-	*x = DeleteObjectResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteObjectResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteObjectResponse) ProtoMessage() {}
-
-func (x *DeleteObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteObjectResponse.ProtoReflect.Descriptor instead.
-func (*DeleteObjectResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{9}
-}
-
 type SetObjectStatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           *StateRef              `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -1053,7 +741,7 @@ type SetObjectStatusRequest struct {
 
 func (x *SetObjectStatusRequest) Reset() {
 	*x = SetObjectStatusRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[10]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +753,7 @@ func (x *SetObjectStatusRequest) String() string {
 func (*SetObjectStatusRequest) ProtoMessage() {}
 
 func (x *SetObjectStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[10]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +766,7 @@ func (x *SetObjectStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetObjectStatusRequest.ProtoReflect.Descriptor instead.
 func (*SetObjectStatusRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{10}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SetObjectStatusRequest) GetKey() *StateRef {
@@ -1117,7 +805,7 @@ type SetObjectStatusResponse struct {
 
 func (x *SetObjectStatusResponse) Reset() {
 	*x = SetObjectStatusResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[11]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1129,7 +817,7 @@ func (x *SetObjectStatusResponse) String() string {
 func (*SetObjectStatusResponse) ProtoMessage() {}
 
 func (x *SetObjectStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[11]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1142,7 +830,7 @@ func (x *SetObjectStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetObjectStatusResponse.ProtoReflect.Descriptor instead.
 func (*SetObjectStatusResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{11}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{5}
 }
 
 type GetObjectRequest struct {
@@ -1157,7 +845,7 @@ type GetObjectRequest struct {
 
 func (x *GetObjectRequest) Reset() {
 	*x = GetObjectRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[12]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1169,7 +857,7 @@ func (x *GetObjectRequest) String() string {
 func (*GetObjectRequest) ProtoMessage() {}
 
 func (x *GetObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[12]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1182,7 +870,7 @@ func (x *GetObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetObjectRequest.ProtoReflect.Descriptor instead.
 func (*GetObjectRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{12}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetObjectRequest) GetKind() string {
@@ -1215,7 +903,7 @@ type GetObjectResponse struct {
 
 func (x *GetObjectResponse) Reset() {
 	*x = GetObjectResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[13]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1227,7 +915,7 @@ func (x *GetObjectResponse) String() string {
 func (*GetObjectResponse) ProtoMessage() {}
 
 func (x *GetObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[13]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1240,7 +928,7 @@ func (x *GetObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetObjectResponse.ProtoReflect.Descriptor instead.
 func (*GetObjectResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{13}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetObjectResponse) GetObject() *StateObject {
@@ -1268,7 +956,7 @@ type AddIndexRequest struct {
 
 func (x *AddIndexRequest) Reset() {
 	*x = AddIndexRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[14]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +968,7 @@ func (x *AddIndexRequest) String() string {
 func (*AddIndexRequest) ProtoMessage() {}
 
 func (x *AddIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[14]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +981,7 @@ func (x *AddIndexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddIndexRequest.ProtoReflect.Descriptor instead.
 func (*AddIndexRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{14}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AddIndexRequest) GetKind() string {
@@ -1355,7 +1043,7 @@ type AddIndexResponse struct {
 
 func (x *AddIndexResponse) Reset() {
 	*x = AddIndexResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[15]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1367,7 +1055,7 @@ func (x *AddIndexResponse) String() string {
 func (*AddIndexResponse) ProtoMessage() {}
 
 func (x *AddIndexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[15]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1380,7 +1068,7 @@ func (x *AddIndexResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddIndexResponse.ProtoReflect.Descriptor instead.
 func (*AddIndexResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{15}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AddIndexResponse) GetConflicts() []string {
@@ -1402,7 +1090,7 @@ type RemoveIndexRequest struct {
 
 func (x *RemoveIndexRequest) Reset() {
 	*x = RemoveIndexRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[16]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1102,7 @@ func (x *RemoveIndexRequest) String() string {
 func (*RemoveIndexRequest) ProtoMessage() {}
 
 func (x *RemoveIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[16]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1115,7 @@ func (x *RemoveIndexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveIndexRequest.ProtoReflect.Descriptor instead.
 func (*RemoveIndexRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{16}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RemoveIndexRequest) GetKind() string {
@@ -1466,7 +1154,7 @@ type RemoveIndexResponse struct {
 
 func (x *RemoveIndexResponse) Reset() {
 	*x = RemoveIndexResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[17]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1166,7 @@ func (x *RemoveIndexResponse) String() string {
 func (*RemoveIndexResponse) ProtoMessage() {}
 
 func (x *RemoveIndexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[17]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1179,7 @@ func (x *RemoveIndexResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveIndexResponse.ProtoReflect.Descriptor instead.
 func (*RemoveIndexResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{17}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{11}
 }
 
 type ListObjectsRequest struct {
@@ -1512,7 +1200,7 @@ type ListObjectsRequest struct {
 
 func (x *ListObjectsRequest) Reset() {
 	*x = ListObjectsRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[18]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1524,7 +1212,7 @@ func (x *ListObjectsRequest) String() string {
 func (*ListObjectsRequest) ProtoMessage() {}
 
 func (x *ListObjectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[18]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1537,7 +1225,7 @@ func (x *ListObjectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListObjectsRequest.ProtoReflect.Descriptor instead.
 func (*ListObjectsRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{18}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListObjectsRequest) GetKind() string {
@@ -1592,7 +1280,7 @@ type StateLabel struct {
 
 func (x *StateLabel) Reset() {
 	*x = StateLabel{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[19]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1604,7 +1292,7 @@ func (x *StateLabel) String() string {
 func (*StateLabel) ProtoMessage() {}
 
 func (x *StateLabel) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[19]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1617,7 +1305,7 @@ func (x *StateLabel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateLabel.ProtoReflect.Descriptor instead.
 func (*StateLabel) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{19}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StateLabel) GetName() string {
@@ -1647,7 +1335,7 @@ type ListObjectsResponse struct {
 
 func (x *ListObjectsResponse) Reset() {
 	*x = ListObjectsResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[20]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1347,7 @@ func (x *ListObjectsResponse) String() string {
 func (*ListObjectsResponse) ProtoMessage() {}
 
 func (x *ListObjectsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[20]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1360,7 @@ func (x *ListObjectsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListObjectsResponse.ProtoReflect.Descriptor instead.
 func (*ListObjectsResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{20}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListObjectsResponse) GetObjects() []*StateObject {
@@ -1707,7 +1395,7 @@ type WatchObjectsRequest struct {
 
 func (x *WatchObjectsRequest) Reset() {
 	*x = WatchObjectsRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[21]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1719,7 +1407,7 @@ func (x *WatchObjectsRequest) String() string {
 func (*WatchObjectsRequest) ProtoMessage() {}
 
 func (x *WatchObjectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[21]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1732,7 +1420,7 @@ func (x *WatchObjectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchObjectsRequest.ProtoReflect.Descriptor instead.
 func (*WatchObjectsRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{21}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WatchObjectsRequest) GetKind() string {
@@ -1763,7 +1451,7 @@ type WatchObjectsResponse struct {
 
 func (x *WatchObjectsResponse) Reset() {
 	*x = WatchObjectsResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[22]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1463,7 @@ func (x *WatchObjectsResponse) String() string {
 func (*WatchObjectsResponse) ProtoMessage() {}
 
 func (x *WatchObjectsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[22]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1476,7 @@ func (x *WatchObjectsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchObjectsResponse.ProtoReflect.Descriptor instead.
 func (*WatchObjectsResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{22}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchObjectsResponse) GetRevision() int64 {
@@ -1832,7 +1520,7 @@ type TaskStatus struct {
 
 func (x *TaskStatus) Reset() {
 	*x = TaskStatus{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[23]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +1532,7 @@ func (x *TaskStatus) String() string {
 func (*TaskStatus) ProtoMessage() {}
 
 func (x *TaskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[23]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +1545,7 @@ func (x *TaskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskStatus.ProtoReflect.Descriptor instead.
 func (*TaskStatus) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{23}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TaskStatus) GetState() TaskState {
@@ -1916,7 +1604,7 @@ type TaskRecord struct {
 
 func (x *TaskRecord) Reset() {
 	*x = TaskRecord{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[24]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1928,7 +1616,7 @@ func (x *TaskRecord) String() string {
 func (*TaskRecord) ProtoMessage() {}
 
 func (x *TaskRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[24]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1941,7 +1629,7 @@ func (x *TaskRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskRecord.ProtoReflect.Descriptor instead.
 func (*TaskRecord) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{24}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TaskRecord) GetId() string {
@@ -2041,7 +1729,7 @@ type CreateTaskRequest struct {
 
 func (x *CreateTaskRequest) Reset() {
 	*x = CreateTaskRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[25]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2053,7 +1741,7 @@ func (x *CreateTaskRequest) String() string {
 func (*CreateTaskRequest) ProtoMessage() {}
 
 func (x *CreateTaskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[25]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2066,7 +1754,7 @@ func (x *CreateTaskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTaskRequest.ProtoReflect.Descriptor instead.
 func (*CreateTaskRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{25}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateTaskRequest) GetTask() *TaskRecord {
@@ -2106,7 +1794,7 @@ type CreateTaskResponse struct {
 
 func (x *CreateTaskResponse) Reset() {
 	*x = CreateTaskResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[26]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +1806,7 @@ func (x *CreateTaskResponse) String() string {
 func (*CreateTaskResponse) ProtoMessage() {}
 
 func (x *CreateTaskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[26]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,234 +1819,10 @@ func (x *CreateTaskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTaskResponse.ProtoReflect.Descriptor instead.
 func (*CreateTaskResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{26}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateTaskResponse) GetTask() *TaskRecord {
-	if x != nil {
-		return x.Task
-	}
-	return nil
-}
-
-type AssignTaskRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
-	Fence         uint64                 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,4,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AssignTaskRequest) Reset() {
-	*x = AssignTaskRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[27]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AssignTaskRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AssignTaskRequest) ProtoMessage() {}
-
-func (x *AssignTaskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[27]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AssignTaskRequest.ProtoReflect.Descriptor instead.
-func (*AssignTaskRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{27}
-}
-
-func (x *AssignTaskRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *AssignTaskRequest) GetNode() string {
-	if x != nil {
-		return x.Node
-	}
-	return ""
-}
-
-func (x *AssignTaskRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *AssignTaskRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type AssignTaskResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Task          *TaskRecord            `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AssignTaskResponse) Reset() {
-	*x = AssignTaskResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AssignTaskResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AssignTaskResponse) ProtoMessage() {}
-
-func (x *AssignTaskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AssignTaskResponse.ProtoReflect.Descriptor instead.
-func (*AssignTaskResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *AssignTaskResponse) GetTask() *TaskRecord {
-	if x != nil {
-		return x.Task
-	}
-	return nil
-}
-
-type SetDesiredRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Desired       TaskState              `protobuf:"varint,2,opt,name=desired,proto3,enum=raftkv.v1.TaskState" json:"desired,omitempty"`
-	Fence         uint64                 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,4,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetDesiredRequest) Reset() {
-	*x = SetDesiredRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[29]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetDesiredRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetDesiredRequest) ProtoMessage() {}
-
-func (x *SetDesiredRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[29]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetDesiredRequest.ProtoReflect.Descriptor instead.
-func (*SetDesiredRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{29}
-}
-
-func (x *SetDesiredRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *SetDesiredRequest) GetDesired() TaskState {
-	if x != nil {
-		return x.Desired
-	}
-	return TaskState_TASK_STATE_NEW
-}
-
-func (x *SetDesiredRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *SetDesiredRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type SetDesiredResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Task          *TaskRecord            `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetDesiredResponse) Reset() {
-	*x = SetDesiredResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[30]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetDesiredResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetDesiredResponse) ProtoMessage() {}
-
-func (x *SetDesiredResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[30]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetDesiredResponse.ProtoReflect.Descriptor instead.
-func (*SetDesiredResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{30}
-}
-
-func (x *SetDesiredResponse) GetTask() *TaskRecord {
 	if x != nil {
 		return x.Task
 	}
@@ -2377,7 +1841,7 @@ type SetTaskStatusRequest struct {
 
 func (x *SetTaskStatusRequest) Reset() {
 	*x = SetTaskStatusRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[31]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2389,7 +1853,7 @@ func (x *SetTaskStatusRequest) String() string {
 func (*SetTaskStatusRequest) ProtoMessage() {}
 
 func (x *SetTaskStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[31]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2402,7 +1866,7 @@ func (x *SetTaskStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTaskStatusRequest.ProtoReflect.Descriptor instead.
 func (*SetTaskStatusRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{31}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetTaskStatusRequest) GetId() string {
@@ -2441,7 +1905,7 @@ type SetTaskStatusResponse struct {
 
 func (x *SetTaskStatusResponse) Reset() {
 	*x = SetTaskStatusResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[32]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2453,7 +1917,7 @@ func (x *SetTaskStatusResponse) String() string {
 func (*SetTaskStatusResponse) ProtoMessage() {}
 
 func (x *SetTaskStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[32]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,103 +1930,7 @@ func (x *SetTaskStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTaskStatusResponse.ProtoReflect.Descriptor instead.
 func (*SetTaskStatusResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{32}
-}
-
-type DeleteTaskRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Fence         uint64                 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName     string                 `protobuf:"bytes,3,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteTaskRequest) Reset() {
-	*x = DeleteTaskRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteTaskRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteTaskRequest) ProtoMessage() {}
-
-func (x *DeleteTaskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteTaskRequest.ProtoReflect.Descriptor instead.
-func (*DeleteTaskRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *DeleteTaskRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *DeleteTaskRequest) GetFence() uint64 {
-	if x != nil {
-		return x.Fence
-	}
-	return 0
-}
-
-func (x *DeleteTaskRequest) GetFenceName() string {
-	if x != nil {
-		return x.FenceName
-	}
-	return ""
-}
-
-type DeleteTaskResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteTaskResponse) Reset() {
-	*x = DeleteTaskResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[34]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteTaskResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteTaskResponse) ProtoMessage() {}
-
-func (x *DeleteTaskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[34]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteTaskResponse.ProtoReflect.Descriptor instead.
-func (*DeleteTaskResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{34}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{22}
 }
 
 type GetTaskRequest struct {
@@ -2574,7 +1942,7 @@ type GetTaskRequest struct {
 
 func (x *GetTaskRequest) Reset() {
 	*x = GetTaskRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[35]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2586,7 +1954,7 @@ func (x *GetTaskRequest) String() string {
 func (*GetTaskRequest) ProtoMessage() {}
 
 func (x *GetTaskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[35]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2599,7 +1967,7 @@ func (x *GetTaskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTaskRequest.ProtoReflect.Descriptor instead.
 func (*GetTaskRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{35}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetTaskRequest) GetId() string {
@@ -2618,7 +1986,7 @@ type GetTaskResponse struct {
 
 func (x *GetTaskResponse) Reset() {
 	*x = GetTaskResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[36]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2630,7 +1998,7 @@ func (x *GetTaskResponse) String() string {
 func (*GetTaskResponse) ProtoMessage() {}
 
 func (x *GetTaskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[36]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2643,7 +2011,7 @@ func (x *GetTaskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTaskResponse.ProtoReflect.Descriptor instead.
 func (*GetTaskResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{36}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetTaskResponse) GetTask() *TaskRecord {
@@ -2673,7 +2041,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[37]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2685,7 +2053,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[37]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2698,7 +2066,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{37}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListTasksRequest) GetBy() isListTasksRequest_By {
@@ -2811,7 +2179,7 @@ type TaskSlot struct {
 
 func (x *TaskSlot) Reset() {
 	*x = TaskSlot{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[38]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2823,7 +2191,7 @@ func (x *TaskSlot) String() string {
 func (*TaskSlot) ProtoMessage() {}
 
 func (x *TaskSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[38]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2836,7 +2204,7 @@ func (x *TaskSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskSlot.ProtoReflect.Descriptor instead.
 func (*TaskSlot) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{38}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TaskSlot) GetService() string {
@@ -2864,7 +2232,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[39]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2876,7 +2244,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[39]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2889,7 +2257,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{39}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListTasksResponse) GetTasks() []*TaskRecord {
@@ -2922,7 +2290,7 @@ type WatchTasksRequest struct {
 
 func (x *WatchTasksRequest) Reset() {
 	*x = WatchTasksRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[40]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +2302,7 @@ func (x *WatchTasksRequest) String() string {
 func (*WatchTasksRequest) ProtoMessage() {}
 
 func (x *WatchTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[40]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +2315,7 @@ func (x *WatchTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTasksRequest.ProtoReflect.Descriptor instead.
 func (*WatchTasksRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{40}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *WatchTasksRequest) GetAfterRevision() int64 {
@@ -2969,7 +2337,7 @@ type WatchTasksResponse struct {
 
 func (x *WatchTasksResponse) Reset() {
 	*x = WatchTasksResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[41]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +2349,7 @@ func (x *WatchTasksResponse) String() string {
 func (*WatchTasksResponse) ProtoMessage() {}
 
 func (x *WatchTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[41]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +2362,7 @@ func (x *WatchTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTasksResponse.ProtoReflect.Descriptor instead.
 func (*WatchTasksResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{41}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *WatchTasksResponse) GetRevision() int64 {
@@ -3038,7 +2406,7 @@ type TrimTasksRequest struct {
 
 func (x *TrimTasksRequest) Reset() {
 	*x = TrimTasksRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[42]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3050,7 +2418,7 @@ func (x *TrimTasksRequest) String() string {
 func (*TrimTasksRequest) ProtoMessage() {}
 
 func (x *TrimTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[42]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3063,7 +2431,7 @@ func (x *TrimTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTasksRequest.ProtoReflect.Descriptor instead.
 func (*TrimTasksRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{42}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TrimTasksRequest) GetService() string {
@@ -3110,7 +2478,7 @@ type TrimTasksResponse struct {
 
 func (x *TrimTasksResponse) Reset() {
 	*x = TrimTasksResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[43]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +2490,7 @@ func (x *TrimTasksResponse) String() string {
 func (*TrimTasksResponse) ProtoMessage() {}
 
 func (x *TrimTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[43]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +2503,7 @@ func (x *TrimTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTasksResponse.ProtoReflect.Descriptor instead.
 func (*TrimTasksResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{43}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TrimTasksResponse) GetRemoved() uint64 {
@@ -3163,7 +2531,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[44]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3175,7 +2543,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[44]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3188,7 +2556,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{44}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -3269,7 +2637,7 @@ type CreateJoinTokenRequest struct {
 
 func (x *CreateJoinTokenRequest) Reset() {
 	*x = CreateJoinTokenRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[45]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +2649,7 @@ func (x *CreateJoinTokenRequest) String() string {
 func (*CreateJoinTokenRequest) ProtoMessage() {}
 
 func (x *CreateJoinTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[45]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +2662,7 @@ func (x *CreateJoinTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateJoinTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateJoinTokenRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{45}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateJoinTokenRequest) GetKind() JoinTokenKind {
@@ -3337,7 +2705,7 @@ type CreateJoinTokenResponse struct {
 
 func (x *CreateJoinTokenResponse) Reset() {
 	*x = CreateJoinTokenResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[46]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3349,7 +2717,7 @@ func (x *CreateJoinTokenResponse) String() string {
 func (*CreateJoinTokenResponse) ProtoMessage() {}
 
 func (x *CreateJoinTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[46]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3362,7 +2730,7 @@ func (x *CreateJoinTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateJoinTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateJoinTokenResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{46}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateJoinTokenResponse) GetId() string {
@@ -3379,28 +2747,28 @@ func (x *CreateJoinTokenResponse) GetToken() string {
 	return ""
 }
 
-type RemoveNodeRequest struct {
+type RevokeNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RemoveNodeRequest) Reset() {
-	*x = RemoveNodeRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[47]
+func (x *RevokeNodeRequest) Reset() {
+	*x = RevokeNodeRequest{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RemoveNodeRequest) String() string {
+func (x *RevokeNodeRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RemoveNodeRequest) ProtoMessage() {}
+func (*RevokeNodeRequest) ProtoMessage() {}
 
-func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[47]
+func (x *RevokeNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3411,39 +2779,39 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
-func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{47}
+// Deprecated: Use RevokeNodeRequest.ProtoReflect.Descriptor instead.
+func (*RevokeNodeRequest) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{35}
 }
 
-func (x *RemoveNodeRequest) GetId() string {
+func (x *RevokeNodeRequest) GetId() string {
 	if x != nil {
 		return x.Id
 	}
 	return ""
 }
 
-type RemoveNodeResponse struct {
+type RevokeNodeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RemoveNodeResponse) Reset() {
-	*x = RemoveNodeResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[48]
+func (x *RevokeNodeResponse) Reset() {
+	*x = RevokeNodeResponse{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RemoveNodeResponse) String() string {
+func (x *RevokeNodeResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RemoveNodeResponse) ProtoMessage() {}
+func (*RevokeNodeResponse) ProtoMessage() {}
 
-func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[48]
+func (x *RevokeNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,9 +2822,9 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
-func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{48}
+// Deprecated: Use RevokeNodeResponse.ProtoReflect.Descriptor instead.
+func (*RevokeNodeResponse) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{36}
 }
 
 type GetNodeRequest struct {
@@ -3468,7 +2836,7 @@ type GetNodeRequest struct {
 
 func (x *GetNodeRequest) Reset() {
 	*x = GetNodeRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[49]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +2848,7 @@ func (x *GetNodeRequest) String() string {
 func (*GetNodeRequest) ProtoMessage() {}
 
 func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[49]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3493,7 +2861,7 @@ func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{49}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetNodeRequest) GetId() string {
@@ -3512,7 +2880,7 @@ type GetNodeResponse struct {
 
 func (x *GetNodeResponse) Reset() {
 	*x = GetNodeResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[50]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3524,7 +2892,7 @@ func (x *GetNodeResponse) String() string {
 func (*GetNodeResponse) ProtoMessage() {}
 
 func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[50]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3537,7 +2905,7 @@ func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{50}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetNodeResponse) GetNode() *NodeInfo {
@@ -3557,7 +2925,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[51]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +2937,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[51]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3582,7 +2950,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{51}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListNodesRequest) GetAfter() []byte {
@@ -3610,7 +2978,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[52]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3622,7 +2990,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[52]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3635,7 +3003,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{52}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeInfo {
@@ -3668,7 +3036,7 @@ type WatchNodesRequest struct {
 
 func (x *WatchNodesRequest) Reset() {
 	*x = WatchNodesRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[53]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3048,7 @@ func (x *WatchNodesRequest) String() string {
 func (*WatchNodesRequest) ProtoMessage() {}
 
 func (x *WatchNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[53]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3061,7 @@ func (x *WatchNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchNodesRequest.ProtoReflect.Descriptor instead.
 func (*WatchNodesRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{53}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *WatchNodesRequest) GetAfterRevision() int64 {
@@ -3715,7 +3083,7 @@ type WatchNodesResponse struct {
 
 func (x *WatchNodesResponse) Reset() {
 	*x = WatchNodesResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[54]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3727,7 +3095,7 @@ func (x *WatchNodesResponse) String() string {
 func (*WatchNodesResponse) ProtoMessage() {}
 
 func (x *WatchNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[54]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3740,7 +3108,7 @@ func (x *WatchNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchNodesResponse.ProtoReflect.Descriptor instead.
 func (*WatchNodesResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{54}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *WatchNodesResponse) GetRevision() int64 {
@@ -3782,7 +3150,7 @@ type UpdateNodeRequest struct {
 
 func (x *UpdateNodeRequest) Reset() {
 	*x = UpdateNodeRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[55]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3794,7 +3162,7 @@ func (x *UpdateNodeRequest) String() string {
 func (*UpdateNodeRequest) ProtoMessage() {}
 
 func (x *UpdateNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[55]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3807,7 +3175,7 @@ func (x *UpdateNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNodeRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{55}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *UpdateNodeRequest) GetNode() *NodeInfo {
@@ -3840,7 +3208,7 @@ type UpdateNodeResponse struct {
 
 func (x *UpdateNodeResponse) Reset() {
 	*x = UpdateNodeResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[56]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3852,7 +3220,7 @@ func (x *UpdateNodeResponse) String() string {
 func (*UpdateNodeResponse) ProtoMessage() {}
 
 func (x *UpdateNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[56]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3865,7 +3233,7 @@ func (x *UpdateNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNodeResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{56}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UpdateNodeResponse) GetNode() *NodeInfo {
@@ -3886,7 +3254,7 @@ type SetNodeDownRequest struct {
 
 func (x *SetNodeDownRequest) Reset() {
 	*x = SetNodeDownRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[57]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3898,7 +3266,7 @@ func (x *SetNodeDownRequest) String() string {
 func (*SetNodeDownRequest) ProtoMessage() {}
 
 func (x *SetNodeDownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[57]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3911,7 +3279,7 @@ func (x *SetNodeDownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeDownRequest.ProtoReflect.Descriptor instead.
 func (*SetNodeDownRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{57}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SetNodeDownRequest) GetId() string {
@@ -3944,7 +3312,7 @@ type SetNodeDownResponse struct {
 
 func (x *SetNodeDownResponse) Reset() {
 	*x = SetNodeDownResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[58]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3956,7 +3324,7 @@ func (x *SetNodeDownResponse) String() string {
 func (*SetNodeDownResponse) ProtoMessage() {}
 
 func (x *SetNodeDownResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[58]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3969,7 +3337,7 @@ func (x *SetNodeDownResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeDownResponse.ProtoReflect.Descriptor instead.
 func (*SetNodeDownResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{58}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetNodeDownResponse) GetNode() *NodeInfo {
@@ -3990,7 +3358,7 @@ type DeleteNodeRequest struct {
 
 func (x *DeleteNodeRequest) Reset() {
 	*x = DeleteNodeRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[59]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4002,7 +3370,7 @@ func (x *DeleteNodeRequest) String() string {
 func (*DeleteNodeRequest) ProtoMessage() {}
 
 func (x *DeleteNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[59]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4015,7 +3383,7 @@ func (x *DeleteNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteNodeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{59}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteNodeRequest) GetId() string {
@@ -4047,7 +3415,7 @@ type DeleteNodeResponse struct {
 
 func (x *DeleteNodeResponse) Reset() {
 	*x = DeleteNodeResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[60]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4059,7 +3427,7 @@ func (x *DeleteNodeResponse) String() string {
 func (*DeleteNodeResponse) ProtoMessage() {}
 
 func (x *DeleteNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[60]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4072,7 +3440,7 @@ func (x *DeleteNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteNodeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{60}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{48}
 }
 
 type Change struct {
@@ -4094,7 +3462,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[61]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4106,7 +3474,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[61]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4119,7 +3487,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{61}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Change) GetChange() isChange_Change {
@@ -4147,7 +3515,7 @@ func (x *Change) GetUpdate() *StateObject {
 	return nil
 }
 
-func (x *Change) GetDelete() *DeleteObjectRequest {
+func (x *Change) GetDelete() *ObjectDeletion {
 	if x != nil {
 		if x, ok := x.Change.(*Change_Delete); ok {
 			return x.Delete
@@ -4156,7 +3524,7 @@ func (x *Change) GetDelete() *DeleteObjectRequest {
 	return nil
 }
 
-func (x *Change) GetCreateTask() *CreateTaskRequest {
+func (x *Change) GetCreateTask() *NewTask {
 	if x != nil {
 		if x, ok := x.Change.(*Change_CreateTask); ok {
 			return x.CreateTask
@@ -4165,7 +3533,7 @@ func (x *Change) GetCreateTask() *CreateTaskRequest {
 	return nil
 }
 
-func (x *Change) GetAssign() *AssignTaskRequest {
+func (x *Change) GetAssign() *TaskAssignment {
 	if x != nil {
 		if x, ok := x.Change.(*Change_Assign); ok {
 			return x.Assign
@@ -4174,7 +3542,7 @@ func (x *Change) GetAssign() *AssignTaskRequest {
 	return nil
 }
 
-func (x *Change) GetSetDesired() *SetDesiredRequest {
+func (x *Change) GetSetDesired() *DesiredState {
 	if x != nil {
 		if x, ok := x.Change.(*Change_SetDesired); ok {
 			return x.SetDesired
@@ -4206,30 +3574,37 @@ type isChange_Change interface {
 }
 
 type Change_Create struct {
+	// Creates an object.
 	Create *StateObject `protobuf:"bytes,1,opt,name=create,proto3,oneof"`
 }
 
 type Change_Update struct {
+	// Updates an object except for its status. The version must match the stored one.
 	Update *StateObject `protobuf:"bytes,2,opt,name=update,proto3,oneof"`
 }
 
 type Change_Delete struct {
-	Delete *DeleteObjectRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
+	// Deletes an object.
+	Delete *ObjectDeletion `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
 type Change_CreateTask struct {
-	CreateTask *CreateTaskRequest `protobuf:"bytes,4,opt,name=create_task,json=createTask,proto3,oneof"`
+	// Creates a task.
+	CreateTask *NewTask `protobuf:"bytes,4,opt,name=create_task,json=createTask,proto3,oneof"`
 }
 
 type Change_Assign struct {
-	Assign *AssignTaskRequest `protobuf:"bytes,5,opt,name=assign,proto3,oneof"`
+	// Assigns a task to a node. A task can be assigned only once.
+	Assign *TaskAssignment `protobuf:"bytes,5,opt,name=assign,proto3,oneof"`
 }
 
 type Change_SetDesired struct {
-	SetDesired *SetDesiredRequest `protobuf:"bytes,6,opt,name=set_desired,json=setDesired,proto3,oneof"`
+	// Sets the desired state of a task.
+	SetDesired *DesiredState `protobuf:"bytes,6,opt,name=set_desired,json=setDesired,proto3,oneof"`
 }
 
 type Change_DeleteTask struct {
+	// Deletes the task with this ID, in any state.
 	DeleteTask string `protobuf:"bytes,7,opt,name=delete_task,json=deleteTask,proto3,oneof"`
 }
 
@@ -4254,12 +3629,222 @@ func (*Change_DeleteTask) isChange_Change() {}
 
 func (*Change_Adopt) isChange_Change() {}
 
+type ObjectDeletion struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   *StateRef              `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// It must match the stored version.
+	Version       int64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ObjectDeletion) Reset() {
+	*x = ObjectDeletion{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ObjectDeletion) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ObjectDeletion) ProtoMessage() {}
+
+func (x *ObjectDeletion) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ObjectDeletion.ProtoReflect.Descriptor instead.
+func (*ObjectDeletion) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *ObjectDeletion) GetKey() *StateRef {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ObjectDeletion) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+type NewTask struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If its ID is empty, a random one is used.
+	Task *TaskRecord `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Number of completed tasks to keep in the same slot; unset for all.
+	History       *uint32 `protobuf:"varint,2,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NewTask) Reset() {
+	*x = NewTask{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NewTask) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NewTask) ProtoMessage() {}
+
+func (x *NewTask) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NewTask.ProtoReflect.Descriptor instead.
+func (*NewTask) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *NewTask) GetTask() *TaskRecord {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *NewTask) GetHistory() uint32 {
+	if x != nil && x.History != nil {
+		return *x.History
+	}
+	return 0
+}
+
+type TaskAssignment struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TaskAssignment) Reset() {
+	*x = TaskAssignment{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TaskAssignment) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TaskAssignment) ProtoMessage() {}
+
+func (x *TaskAssignment) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TaskAssignment.ProtoReflect.Descriptor instead.
+func (*TaskAssignment) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *TaskAssignment) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *TaskAssignment) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+type DesiredState struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Desired       TaskState              `protobuf:"varint,2,opt,name=desired,proto3,enum=raftkv.v1.TaskState" json:"desired,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DesiredState) Reset() {
+	*x = DesiredState{}
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DesiredState) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DesiredState) ProtoMessage() {}
+
+func (x *DesiredState) ProtoReflect() protoreflect.Message {
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DesiredState.ProtoReflect.Descriptor instead.
+func (*DesiredState) Descriptor() ([]byte, []int) {
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *DesiredState) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *DesiredState) GetDesired() TaskState {
+	if x != nil {
+		return x.Desired
+	}
+	return TaskState_TASK_STATE_NEW
+}
+
 type ApplyRequest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Changes []*Change              `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	// The fence of the whole batch. Single changes must have none.
-	Fence     uint64 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
-	FenceName string `protobuf:"bytes,3,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Changes   []*Change              `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
+	Fence     uint64                 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
+	FenceName string                 `protobuf:"bytes,3,opt,name=fence_name,json=fenceName,proto3" json:"fence_name,omitempty"`
 	// The changes don't depend on each other. They are then divided among as many revisions as they need, and the
 	// response has only the last revision. After an error, some may have been made.
 	Independent   bool `protobuf:"varint,4,opt,name=independent,proto3" json:"independent,omitempty"`
@@ -4269,7 +3854,7 @@ type ApplyRequest struct {
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[62]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4281,7 +3866,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[62]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4294,7 +3879,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{62}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ApplyRequest) GetChanges() []*Change {
@@ -4340,7 +3925,7 @@ type Changed struct {
 
 func (x *Changed) Reset() {
 	*x = Changed{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[63]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4352,7 +3937,7 @@ func (x *Changed) String() string {
 func (*Changed) ProtoMessage() {}
 
 func (x *Changed) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[63]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4365,7 +3950,7 @@ func (x *Changed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed.ProtoReflect.Descriptor instead.
 func (*Changed) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{63}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Changed) GetChanged() isChanged_Changed {
@@ -4420,7 +4005,7 @@ type ApplyResponse struct {
 
 func (x *ApplyResponse) Reset() {
 	*x = ApplyResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[64]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4432,7 +4017,7 @@ func (x *ApplyResponse) String() string {
 func (*ApplyResponse) ProtoMessage() {}
 
 func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[64]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4445,7 +4030,7 @@ func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyResponse.ProtoReflect.Descriptor instead.
 func (*ApplyResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{64}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ApplyResponse) GetRevision() int64 {
@@ -4481,7 +4066,7 @@ type AlertRecord struct {
 
 func (x *AlertRecord) Reset() {
 	*x = AlertRecord{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[65]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4493,7 +4078,7 @@ func (x *AlertRecord) String() string {
 func (*AlertRecord) ProtoMessage() {}
 
 func (x *AlertRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[65]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4506,7 +4091,7 @@ func (x *AlertRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlertRecord.ProtoReflect.Descriptor instead.
 func (*AlertRecord) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{65}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AlertRecord) GetCause() AlertCause {
@@ -4578,7 +4163,7 @@ type RaiseAlertRequest struct {
 
 func (x *RaiseAlertRequest) Reset() {
 	*x = RaiseAlertRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[66]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4590,7 +4175,7 @@ func (x *RaiseAlertRequest) String() string {
 func (*RaiseAlertRequest) ProtoMessage() {}
 
 func (x *RaiseAlertRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[66]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4603,7 +4188,7 @@ func (x *RaiseAlertRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAlertRequest.ProtoReflect.Descriptor instead.
 func (*RaiseAlertRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{66}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RaiseAlertRequest) GetCause() AlertCause {
@@ -4649,7 +4234,7 @@ type RaiseAlertResponse struct {
 
 func (x *RaiseAlertResponse) Reset() {
 	*x = RaiseAlertResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[67]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4661,7 +4246,7 @@ func (x *RaiseAlertResponse) String() string {
 func (*RaiseAlertResponse) ProtoMessage() {}
 
 func (x *RaiseAlertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[67]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4674,7 +4259,7 @@ func (x *RaiseAlertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAlertResponse.ProtoReflect.Descriptor instead.
 func (*RaiseAlertResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{67}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{59}
 }
 
 type EndAlertRequest struct {
@@ -4689,7 +4274,7 @@ type EndAlertRequest struct {
 
 func (x *EndAlertRequest) Reset() {
 	*x = EndAlertRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[68]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4701,7 +4286,7 @@ func (x *EndAlertRequest) String() string {
 func (*EndAlertRequest) ProtoMessage() {}
 
 func (x *EndAlertRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[68]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4714,7 +4299,7 @@ func (x *EndAlertRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndAlertRequest.ProtoReflect.Descriptor instead.
 func (*EndAlertRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{68}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EndAlertRequest) GetCause() AlertCause {
@@ -4753,7 +4338,7 @@ type EndAlertResponse struct {
 
 func (x *EndAlertResponse) Reset() {
 	*x = EndAlertResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[69]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4765,7 +4350,7 @@ func (x *EndAlertResponse) String() string {
 func (*EndAlertResponse) ProtoMessage() {}
 
 func (x *EndAlertResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[69]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4778,7 +4363,7 @@ func (x *EndAlertResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndAlertResponse.ProtoReflect.Descriptor instead.
 func (*EndAlertResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{69}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{61}
 }
 
 type ListAlertsRequest struct {
@@ -4791,7 +4376,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[70]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4803,7 +4388,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[70]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4816,7 +4401,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{70}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListAlertsRequest) GetAll() bool {
@@ -4835,7 +4420,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[71]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4847,7 +4432,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftkv_v1_orchestration_proto_msgTypes[71]
+	mi := &file_raftkv_v1_orchestration_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4860,7 +4445,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{71}
+	return file_raftkv_v1_orchestration_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*AlertRecord {
@@ -4898,28 +4483,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x13AcquireFenceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\"\x16\n" +
-	"\x14AcquireFenceResponse\"z\n" +
-	"\x13CreateObjectRequest\x12.\n" +
-	"\x06object\x18\x01 \x01(\v2\x16.raftkv.v1.StateObjectR\x06object\x12\x14\n" +
-	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x03 \x01(\tR\tfenceName\"F\n" +
-	"\x14CreateObjectResponse\x12.\n" +
-	"\x06object\x18\x01 \x01(\v2\x16.raftkv.v1.StateObjectR\x06object\"z\n" +
-	"\x13UpdateObjectRequest\x12.\n" +
-	"\x06object\x18\x01 \x01(\v2\x16.raftkv.v1.StateObjectR\x06object\x12\x14\n" +
-	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x03 \x01(\tR\tfenceName\"F\n" +
-	"\x14UpdateObjectResponse\x12.\n" +
-	"\x06object\x18\x01 \x01(\v2\x16.raftkv.v1.StateObjectR\x06object\"\x8b\x01\n" +
-	"\x13DeleteObjectRequest\x12%\n" +
-	"\x03key\x18\x01 \x01(\v2\x13.raftkv.v1.StateRefR\x03key\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x03R\aversion\x12\x14\n" +
-	"\x05fence\x18\x03 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x04 \x01(\tR\tfenceName\"\x16\n" +
-	"\x14DeleteObjectResponse\"\x8c\x01\n" +
+	"\x14AcquireFenceResponse\"\x8c\x01\n" +
 	"\x16SetObjectStatusRequest\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.raftkv.v1.StateRefR\x03key\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
@@ -5010,22 +4574,6 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\n" +
 	"\b_history\"?\n" +
 	"\x12CreateTaskResponse\x12)\n" +
-	"\x04task\x18\x01 \x01(\v2\x15.raftkv.v1.TaskRecordR\x04task\"l\n" +
-	"\x11AssignTaskRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
-	"\x05fence\x18\x03 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x04 \x01(\tR\tfenceName\"?\n" +
-	"\x12AssignTaskResponse\x12)\n" +
-	"\x04task\x18\x01 \x01(\v2\x15.raftkv.v1.TaskRecordR\x04task\"\x88\x01\n" +
-	"\x11SetDesiredRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
-	"\adesired\x18\x02 \x01(\x0e2\x14.raftkv.v1.TaskStateR\adesired\x12\x14\n" +
-	"\x05fence\x18\x03 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x04 \x01(\tR\tfenceName\"?\n" +
-	"\x12SetDesiredResponse\x12)\n" +
 	"\x04task\x18\x01 \x01(\v2\x15.raftkv.v1.TaskRecordR\x04task\"\x8a\x01\n" +
 	"\x14SetTaskStatusRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12-\n" +
@@ -5033,13 +4581,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x05fence\x18\x03 \x01(\x04R\x05fence\x12\x1d\n" +
 	"\n" +
 	"fence_name\x18\x04 \x01(\tR\tfenceName\"\x17\n" +
-	"\x15SetTaskStatusResponse\"X\n" +
-	"\x11DeleteTaskRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1d\n" +
-	"\n" +
-	"fence_name\x18\x03 \x01(\tR\tfenceName\"\x14\n" +
-	"\x12DeleteTaskResponse\" \n" +
+	"\x15SetTaskStatusResponse\" \n" +
 	"\x0eGetTaskRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"<\n" +
 	"\x0fGetTaskResponse\x12)\n" +
@@ -5098,9 +4640,9 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x17CreateJoinTokenResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\"#\n" +
-	"\x11RemoveNodeRequest\x12\x0e\n" +
+	"\x11RevokeNodeRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x14\n" +
-	"\x12RemoveNodeResponse\" \n" +
+	"\x12RevokeNodeResponse\" \n" +
 	"\x0eGetNodeRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\":\n" +
 	"\x0fGetNodeResponse\x12'\n" +
@@ -5138,20 +4680,34 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1d\n" +
 	"\n" +
 	"fence_name\x18\x03 \x01(\tR\tfenceName\"\x14\n" +
-	"\x12DeleteNodeResponse\"\xbc\x03\n" +
+	"\x12DeleteNodeResponse\"\xa5\x03\n" +
 	"\x06Change\x120\n" +
 	"\x06create\x18\x01 \x01(\v2\x16.raftkv.v1.StateObjectH\x00R\x06create\x120\n" +
-	"\x06update\x18\x02 \x01(\v2\x16.raftkv.v1.StateObjectH\x00R\x06update\x128\n" +
-	"\x06delete\x18\x03 \x01(\v2\x1e.raftkv.v1.DeleteObjectRequestH\x00R\x06delete\x12?\n" +
-	"\vcreate_task\x18\x04 \x01(\v2\x1c.raftkv.v1.CreateTaskRequestH\x00R\n" +
-	"createTask\x126\n" +
-	"\x06assign\x18\x05 \x01(\v2\x1c.raftkv.v1.AssignTaskRequestH\x00R\x06assign\x12?\n" +
-	"\vset_desired\x18\x06 \x01(\v2\x1c.raftkv.v1.SetDesiredRequestH\x00R\n" +
+	"\x06update\x18\x02 \x01(\v2\x16.raftkv.v1.StateObjectH\x00R\x06update\x123\n" +
+	"\x06delete\x18\x03 \x01(\v2\x19.raftkv.v1.ObjectDeletionH\x00R\x06delete\x125\n" +
+	"\vcreate_task\x18\x04 \x01(\v2\x12.raftkv.v1.NewTaskH\x00R\n" +
+	"createTask\x123\n" +
+	"\x06assign\x18\x05 \x01(\v2\x19.raftkv.v1.TaskAssignmentH\x00R\x06assign\x12:\n" +
+	"\vset_desired\x18\x06 \x01(\v2\x17.raftkv.v1.DesiredStateH\x00R\n" +
 	"setDesired\x12!\n" +
 	"\vdelete_task\x18\a \x01(\tH\x00R\n" +
 	"deleteTask\x12-\n" +
 	"\x05adopt\x18\b \x01(\v2\x15.raftkv.v1.TaskRecordH\x00R\x05adoptB\b\n" +
-	"\x06change\"\x92\x01\n" +
+	"\x06change\"Q\n" +
+	"\x0eObjectDeletion\x12%\n" +
+	"\x03key\x18\x01 \x01(\v2\x13.raftkv.v1.StateRefR\x03key\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x03R\aversion\"_\n" +
+	"\aNewTask\x12)\n" +
+	"\x04task\x18\x01 \x01(\v2\x15.raftkv.v1.TaskRecordR\x04task\x12\x1d\n" +
+	"\ahistory\x18\x02 \x01(\rH\x00R\ahistory\x88\x01\x01B\n" +
+	"\n" +
+	"\b_history\"4\n" +
+	"\x0eTaskAssignment\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\"N\n" +
+	"\fDesiredState\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
+	"\adesired\x18\x02 \x01(\x0e2\x14.raftkv.v1.TaskStateR\adesired\"\x92\x01\n" +
 	"\fApplyRequest\x12+\n" +
 	"\achanges\x18\x01 \x03(\v2\x11.raftkv.v1.ChangeR\achanges\x12\x14\n" +
 	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1d\n" +
@@ -5263,30 +4819,20 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	" ALERT_CAUSE_LEARNER_NOT_PROMOTED\x10\x19\x12\x1d\n" +
 	"\x19ALERT_CAUSE_DATA_REPLACED\x10\x1a\x12\"\n" +
 	"\x1eALERT_CAUSE_UPGRADE_UNFINISHED\x10\x1b\x12\x1f\n" +
-	"\x1bALERT_CAUSE_RUNTIME_BLOCKED\x10\x1c2\xe4\x06\n" +
-	"\fStateService\x12O\n" +
-	"\fCreateObject\x12\x1e.raftkv.v1.CreateObjectRequest\x1a\x1f.raftkv.v1.CreateObjectResponse\x12O\n" +
-	"\fUpdateObject\x12\x1e.raftkv.v1.UpdateObjectRequest\x1a\x1f.raftkv.v1.UpdateObjectResponse\x12O\n" +
-	"\fDeleteObject\x12\x1e.raftkv.v1.DeleteObjectRequest\x1a\x1f.raftkv.v1.DeleteObjectResponse\x12X\n" +
+	"\x1bALERT_CAUSE_RUNTIME_BLOCKED\x10\x1c2\xf1\x04\n" +
+	"\fStateService\x12:\n" +
+	"\x05Apply\x12\x17.raftkv.v1.ApplyRequest\x1a\x18.raftkv.v1.ApplyResponse\x12X\n" +
 	"\x0fSetObjectStatus\x12!.raftkv.v1.SetObjectStatusRequest\x1a\".raftkv.v1.SetObjectStatusResponse\x12F\n" +
 	"\tGetObject\x12\x1b.raftkv.v1.GetObjectRequest\x1a\x1c.raftkv.v1.GetObjectResponse\x12L\n" +
 	"\vListObjects\x12\x1d.raftkv.v1.ListObjectsRequest\x1a\x1e.raftkv.v1.ListObjectsResponse\x12C\n" +
 	"\bAddIndex\x12\x1a.raftkv.v1.AddIndexRequest\x1a\x1b.raftkv.v1.AddIndexResponse\x12L\n" +
-	"\vRemoveIndex\x12\x1d.raftkv.v1.RemoveIndexRequest\x1a\x1e.raftkv.v1.RemoveIndexResponse\x12:\n" +
-	"\x05Apply\x12\x17.raftkv.v1.ApplyRequest\x1a\x18.raftkv.v1.ApplyResponse\x12O\n" +
+	"\vRemoveIndex\x12\x1d.raftkv.v1.RemoveIndexRequest\x1a\x1e.raftkv.v1.RemoveIndexResponse\x12O\n" +
 	"\fAcquireFence\x12\x1e.raftkv.v1.AcquireFenceRequest\x1a\x1f.raftkv.v1.AcquireFenceResponse\x12Q\n" +
-	"\fWatchObjects\x12\x1e.raftkv.v1.WatchObjectsRequest\x1a\x1f.raftkv.v1.WatchObjectsResponse0\x012\x8c\n" +
-	"\n" +
+	"\fWatchObjects\x12\x1e.raftkv.v1.WatchObjectsRequest\x1a\x1f.raftkv.v1.WatchObjectsResponse0\x012\xab\b\n" +
 	"\vTaskService\x12I\n" +
 	"\n" +
-	"CreateTask\x12\x1c.raftkv.v1.CreateTaskRequest\x1a\x1d.raftkv.v1.CreateTaskResponse\x12I\n" +
-	"\n" +
-	"AssignTask\x12\x1c.raftkv.v1.AssignTaskRequest\x1a\x1d.raftkv.v1.AssignTaskResponse\x12I\n" +
-	"\n" +
-	"SetDesired\x12\x1c.raftkv.v1.SetDesiredRequest\x1a\x1d.raftkv.v1.SetDesiredResponse\x12R\n" +
-	"\rSetTaskStatus\x12\x1f.raftkv.v1.SetTaskStatusRequest\x1a .raftkv.v1.SetTaskStatusResponse\x12I\n" +
-	"\n" +
-	"DeleteTask\x12\x1c.raftkv.v1.DeleteTaskRequest\x1a\x1d.raftkv.v1.DeleteTaskResponse\x12@\n" +
+	"CreateTask\x12\x1c.raftkv.v1.CreateTaskRequest\x1a\x1d.raftkv.v1.CreateTaskResponse\x12R\n" +
+	"\rSetTaskStatus\x12\x1f.raftkv.v1.SetTaskStatusRequest\x1a .raftkv.v1.SetTaskStatusResponse\x12@\n" +
 	"\aGetTask\x12\x19.raftkv.v1.GetTaskRequest\x1a\x1a.raftkv.v1.GetTaskResponse\x12F\n" +
 	"\tListTasks\x12\x1b.raftkv.v1.ListTasksRequest\x1a\x1c.raftkv.v1.ListTasksResponse\x12K\n" +
 	"\n" +
@@ -5303,7 +4849,7 @@ const file_raftkv_v1_orchestration_proto_rawDesc = "" +
 	"DeleteNode\x12\x1c.raftkv.v1.DeleteNodeRequest\x1a\x1d.raftkv.v1.DeleteNodeResponse\x12X\n" +
 	"\x0fCreateJoinToken\x12!.raftkv.v1.CreateJoinTokenRequest\x1a\".raftkv.v1.CreateJoinTokenResponse\x12I\n" +
 	"\n" +
-	"RemoveNode\x12\x1c.raftkv.v1.RemoveNodeRequest\x1a\x1d.raftkv.v1.RemoveNodeResponse2\xe9\x01\n" +
+	"RevokeNode\x12\x1c.raftkv.v1.RevokeNodeRequest\x1a\x1d.raftkv.v1.RevokeNodeResponse2\xe9\x01\n" +
 	"\fAlertService\x12I\n" +
 	"\n" +
 	"RaiseAlert\x12\x1c.raftkv.v1.RaiseAlertRequest\x1a\x1d.raftkv.v1.RaiseAlertResponse\x12C\n" +
@@ -5324,7 +4870,7 @@ func file_raftkv_v1_orchestration_proto_rawDescGZIP() []byte {
 }
 
 var file_raftkv_v1_orchestration_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_raftkv_v1_orchestration_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_raftkv_v1_orchestration_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_raftkv_v1_orchestration_proto_goTypes = []any{
 	(Unreadable)(0),                 // 0: raftkv.v1.Unreadable
 	(TaskState)(0),                  // 1: raftkv.v1.TaskState
@@ -5336,205 +4882,180 @@ var file_raftkv_v1_orchestration_proto_goTypes = []any{
 	(*StateObject)(nil),             // 7: raftkv.v1.StateObject
 	(*AcquireFenceRequest)(nil),     // 8: raftkv.v1.AcquireFenceRequest
 	(*AcquireFenceResponse)(nil),    // 9: raftkv.v1.AcquireFenceResponse
-	(*CreateObjectRequest)(nil),     // 10: raftkv.v1.CreateObjectRequest
-	(*CreateObjectResponse)(nil),    // 11: raftkv.v1.CreateObjectResponse
-	(*UpdateObjectRequest)(nil),     // 12: raftkv.v1.UpdateObjectRequest
-	(*UpdateObjectResponse)(nil),    // 13: raftkv.v1.UpdateObjectResponse
-	(*DeleteObjectRequest)(nil),     // 14: raftkv.v1.DeleteObjectRequest
-	(*DeleteObjectResponse)(nil),    // 15: raftkv.v1.DeleteObjectResponse
-	(*SetObjectStatusRequest)(nil),  // 16: raftkv.v1.SetObjectStatusRequest
-	(*SetObjectStatusResponse)(nil), // 17: raftkv.v1.SetObjectStatusResponse
-	(*GetObjectRequest)(nil),        // 18: raftkv.v1.GetObjectRequest
-	(*GetObjectResponse)(nil),       // 19: raftkv.v1.GetObjectResponse
-	(*AddIndexRequest)(nil),         // 20: raftkv.v1.AddIndexRequest
-	(*AddIndexResponse)(nil),        // 21: raftkv.v1.AddIndexResponse
-	(*RemoveIndexRequest)(nil),      // 22: raftkv.v1.RemoveIndexRequest
-	(*RemoveIndexResponse)(nil),     // 23: raftkv.v1.RemoveIndexResponse
-	(*ListObjectsRequest)(nil),      // 24: raftkv.v1.ListObjectsRequest
-	(*StateLabel)(nil),              // 25: raftkv.v1.StateLabel
-	(*ListObjectsResponse)(nil),     // 26: raftkv.v1.ListObjectsResponse
-	(*WatchObjectsRequest)(nil),     // 27: raftkv.v1.WatchObjectsRequest
-	(*WatchObjectsResponse)(nil),    // 28: raftkv.v1.WatchObjectsResponse
-	(*TaskStatus)(nil),              // 29: raftkv.v1.TaskStatus
-	(*TaskRecord)(nil),              // 30: raftkv.v1.TaskRecord
-	(*CreateTaskRequest)(nil),       // 31: raftkv.v1.CreateTaskRequest
-	(*CreateTaskResponse)(nil),      // 32: raftkv.v1.CreateTaskResponse
-	(*AssignTaskRequest)(nil),       // 33: raftkv.v1.AssignTaskRequest
-	(*AssignTaskResponse)(nil),      // 34: raftkv.v1.AssignTaskResponse
-	(*SetDesiredRequest)(nil),       // 35: raftkv.v1.SetDesiredRequest
-	(*SetDesiredResponse)(nil),      // 36: raftkv.v1.SetDesiredResponse
-	(*SetTaskStatusRequest)(nil),    // 37: raftkv.v1.SetTaskStatusRequest
-	(*SetTaskStatusResponse)(nil),   // 38: raftkv.v1.SetTaskStatusResponse
-	(*DeleteTaskRequest)(nil),       // 39: raftkv.v1.DeleteTaskRequest
-	(*DeleteTaskResponse)(nil),      // 40: raftkv.v1.DeleteTaskResponse
-	(*GetTaskRequest)(nil),          // 41: raftkv.v1.GetTaskRequest
-	(*GetTaskResponse)(nil),         // 42: raftkv.v1.GetTaskResponse
-	(*ListTasksRequest)(nil),        // 43: raftkv.v1.ListTasksRequest
-	(*TaskSlot)(nil),                // 44: raftkv.v1.TaskSlot
-	(*ListTasksResponse)(nil),       // 45: raftkv.v1.ListTasksResponse
-	(*WatchTasksRequest)(nil),       // 46: raftkv.v1.WatchTasksRequest
-	(*WatchTasksResponse)(nil),      // 47: raftkv.v1.WatchTasksResponse
-	(*TrimTasksRequest)(nil),        // 48: raftkv.v1.TrimTasksRequest
-	(*TrimTasksResponse)(nil),       // 49: raftkv.v1.TrimTasksResponse
-	(*NodeInfo)(nil),                // 50: raftkv.v1.NodeInfo
-	(*CreateJoinTokenRequest)(nil),  // 51: raftkv.v1.CreateJoinTokenRequest
-	(*CreateJoinTokenResponse)(nil), // 52: raftkv.v1.CreateJoinTokenResponse
-	(*RemoveNodeRequest)(nil),       // 53: raftkv.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 54: raftkv.v1.RemoveNodeResponse
-	(*GetNodeRequest)(nil),          // 55: raftkv.v1.GetNodeRequest
-	(*GetNodeResponse)(nil),         // 56: raftkv.v1.GetNodeResponse
-	(*ListNodesRequest)(nil),        // 57: raftkv.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 58: raftkv.v1.ListNodesResponse
-	(*WatchNodesRequest)(nil),       // 59: raftkv.v1.WatchNodesRequest
-	(*WatchNodesResponse)(nil),      // 60: raftkv.v1.WatchNodesResponse
-	(*UpdateNodeRequest)(nil),       // 61: raftkv.v1.UpdateNodeRequest
-	(*UpdateNodeResponse)(nil),      // 62: raftkv.v1.UpdateNodeResponse
-	(*SetNodeDownRequest)(nil),      // 63: raftkv.v1.SetNodeDownRequest
-	(*SetNodeDownResponse)(nil),     // 64: raftkv.v1.SetNodeDownResponse
-	(*DeleteNodeRequest)(nil),       // 65: raftkv.v1.DeleteNodeRequest
-	(*DeleteNodeResponse)(nil),      // 66: raftkv.v1.DeleteNodeResponse
-	(*Change)(nil),                  // 67: raftkv.v1.Change
-	(*ApplyRequest)(nil),            // 68: raftkv.v1.ApplyRequest
-	(*Changed)(nil),                 // 69: raftkv.v1.Changed
-	(*ApplyResponse)(nil),           // 70: raftkv.v1.ApplyResponse
-	(*AlertRecord)(nil),             // 71: raftkv.v1.AlertRecord
-	(*RaiseAlertRequest)(nil),       // 72: raftkv.v1.RaiseAlertRequest
-	(*RaiseAlertResponse)(nil),      // 73: raftkv.v1.RaiseAlertResponse
-	(*EndAlertRequest)(nil),         // 74: raftkv.v1.EndAlertRequest
-	(*EndAlertResponse)(nil),        // 75: raftkv.v1.EndAlertResponse
-	(*ListAlertsRequest)(nil),       // 76: raftkv.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),      // 77: raftkv.v1.ListAlertsResponse
-	nil,                             // 78: raftkv.v1.StateObject.LabelsEntry
-	nil,                             // 79: raftkv.v1.TaskRecord.LabelsEntry
-	nil,                             // 80: raftkv.v1.NodeInfo.LabelsEntry
+	(*SetObjectStatusRequest)(nil),  // 10: raftkv.v1.SetObjectStatusRequest
+	(*SetObjectStatusResponse)(nil), // 11: raftkv.v1.SetObjectStatusResponse
+	(*GetObjectRequest)(nil),        // 12: raftkv.v1.GetObjectRequest
+	(*GetObjectResponse)(nil),       // 13: raftkv.v1.GetObjectResponse
+	(*AddIndexRequest)(nil),         // 14: raftkv.v1.AddIndexRequest
+	(*AddIndexResponse)(nil),        // 15: raftkv.v1.AddIndexResponse
+	(*RemoveIndexRequest)(nil),      // 16: raftkv.v1.RemoveIndexRequest
+	(*RemoveIndexResponse)(nil),     // 17: raftkv.v1.RemoveIndexResponse
+	(*ListObjectsRequest)(nil),      // 18: raftkv.v1.ListObjectsRequest
+	(*StateLabel)(nil),              // 19: raftkv.v1.StateLabel
+	(*ListObjectsResponse)(nil),     // 20: raftkv.v1.ListObjectsResponse
+	(*WatchObjectsRequest)(nil),     // 21: raftkv.v1.WatchObjectsRequest
+	(*WatchObjectsResponse)(nil),    // 22: raftkv.v1.WatchObjectsResponse
+	(*TaskStatus)(nil),              // 23: raftkv.v1.TaskStatus
+	(*TaskRecord)(nil),              // 24: raftkv.v1.TaskRecord
+	(*CreateTaskRequest)(nil),       // 25: raftkv.v1.CreateTaskRequest
+	(*CreateTaskResponse)(nil),      // 26: raftkv.v1.CreateTaskResponse
+	(*SetTaskStatusRequest)(nil),    // 27: raftkv.v1.SetTaskStatusRequest
+	(*SetTaskStatusResponse)(nil),   // 28: raftkv.v1.SetTaskStatusResponse
+	(*GetTaskRequest)(nil),          // 29: raftkv.v1.GetTaskRequest
+	(*GetTaskResponse)(nil),         // 30: raftkv.v1.GetTaskResponse
+	(*ListTasksRequest)(nil),        // 31: raftkv.v1.ListTasksRequest
+	(*TaskSlot)(nil),                // 32: raftkv.v1.TaskSlot
+	(*ListTasksResponse)(nil),       // 33: raftkv.v1.ListTasksResponse
+	(*WatchTasksRequest)(nil),       // 34: raftkv.v1.WatchTasksRequest
+	(*WatchTasksResponse)(nil),      // 35: raftkv.v1.WatchTasksResponse
+	(*TrimTasksRequest)(nil),        // 36: raftkv.v1.TrimTasksRequest
+	(*TrimTasksResponse)(nil),       // 37: raftkv.v1.TrimTasksResponse
+	(*NodeInfo)(nil),                // 38: raftkv.v1.NodeInfo
+	(*CreateJoinTokenRequest)(nil),  // 39: raftkv.v1.CreateJoinTokenRequest
+	(*CreateJoinTokenResponse)(nil), // 40: raftkv.v1.CreateJoinTokenResponse
+	(*RevokeNodeRequest)(nil),       // 41: raftkv.v1.RevokeNodeRequest
+	(*RevokeNodeResponse)(nil),      // 42: raftkv.v1.RevokeNodeResponse
+	(*GetNodeRequest)(nil),          // 43: raftkv.v1.GetNodeRequest
+	(*GetNodeResponse)(nil),         // 44: raftkv.v1.GetNodeResponse
+	(*ListNodesRequest)(nil),        // 45: raftkv.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 46: raftkv.v1.ListNodesResponse
+	(*WatchNodesRequest)(nil),       // 47: raftkv.v1.WatchNodesRequest
+	(*WatchNodesResponse)(nil),      // 48: raftkv.v1.WatchNodesResponse
+	(*UpdateNodeRequest)(nil),       // 49: raftkv.v1.UpdateNodeRequest
+	(*UpdateNodeResponse)(nil),      // 50: raftkv.v1.UpdateNodeResponse
+	(*SetNodeDownRequest)(nil),      // 51: raftkv.v1.SetNodeDownRequest
+	(*SetNodeDownResponse)(nil),     // 52: raftkv.v1.SetNodeDownResponse
+	(*DeleteNodeRequest)(nil),       // 53: raftkv.v1.DeleteNodeRequest
+	(*DeleteNodeResponse)(nil),      // 54: raftkv.v1.DeleteNodeResponse
+	(*Change)(nil),                  // 55: raftkv.v1.Change
+	(*ObjectDeletion)(nil),          // 56: raftkv.v1.ObjectDeletion
+	(*NewTask)(nil),                 // 57: raftkv.v1.NewTask
+	(*TaskAssignment)(nil),          // 58: raftkv.v1.TaskAssignment
+	(*DesiredState)(nil),            // 59: raftkv.v1.DesiredState
+	(*ApplyRequest)(nil),            // 60: raftkv.v1.ApplyRequest
+	(*Changed)(nil),                 // 61: raftkv.v1.Changed
+	(*ApplyResponse)(nil),           // 62: raftkv.v1.ApplyResponse
+	(*AlertRecord)(nil),             // 63: raftkv.v1.AlertRecord
+	(*RaiseAlertRequest)(nil),       // 64: raftkv.v1.RaiseAlertRequest
+	(*RaiseAlertResponse)(nil),      // 65: raftkv.v1.RaiseAlertResponse
+	(*EndAlertRequest)(nil),         // 66: raftkv.v1.EndAlertRequest
+	(*EndAlertResponse)(nil),        // 67: raftkv.v1.EndAlertResponse
+	(*ListAlertsRequest)(nil),       // 68: raftkv.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),      // 69: raftkv.v1.ListAlertsResponse
+	nil,                             // 70: raftkv.v1.StateObject.LabelsEntry
+	nil,                             // 71: raftkv.v1.TaskRecord.LabelsEntry
+	nil,                             // 72: raftkv.v1.NodeInfo.LabelsEntry
 }
 var file_raftkv_v1_orchestration_proto_depIdxs = []int32{
 	6,  // 0: raftkv.v1.StateObject.key:type_name -> raftkv.v1.StateRef
-	78, // 1: raftkv.v1.StateObject.labels:type_name -> raftkv.v1.StateObject.LabelsEntry
+	70, // 1: raftkv.v1.StateObject.labels:type_name -> raftkv.v1.StateObject.LabelsEntry
 	6,  // 2: raftkv.v1.StateObject.refs:type_name -> raftkv.v1.StateRef
 	0,  // 3: raftkv.v1.StateObject.unreadable:type_name -> raftkv.v1.Unreadable
-	7,  // 4: raftkv.v1.CreateObjectRequest.object:type_name -> raftkv.v1.StateObject
-	7,  // 5: raftkv.v1.CreateObjectResponse.object:type_name -> raftkv.v1.StateObject
-	7,  // 6: raftkv.v1.UpdateObjectRequest.object:type_name -> raftkv.v1.StateObject
-	7,  // 7: raftkv.v1.UpdateObjectResponse.object:type_name -> raftkv.v1.StateObject
-	6,  // 8: raftkv.v1.DeleteObjectRequest.key:type_name -> raftkv.v1.StateRef
-	6,  // 9: raftkv.v1.SetObjectStatusRequest.key:type_name -> raftkv.v1.StateRef
-	7,  // 10: raftkv.v1.GetObjectResponse.object:type_name -> raftkv.v1.StateObject
-	25, // 11: raftkv.v1.ListObjectsRequest.label:type_name -> raftkv.v1.StateLabel
-	6,  // 12: raftkv.v1.ListObjectsRequest.refers_to:type_name -> raftkv.v1.StateRef
-	25, // 13: raftkv.v1.ListObjectsRequest.index:type_name -> raftkv.v1.StateLabel
-	7,  // 14: raftkv.v1.ListObjectsResponse.objects:type_name -> raftkv.v1.StateObject
-	7,  // 15: raftkv.v1.WatchObjectsResponse.objects:type_name -> raftkv.v1.StateObject
-	6,  // 16: raftkv.v1.WatchObjectsResponse.removed:type_name -> raftkv.v1.StateRef
-	1,  // 17: raftkv.v1.TaskStatus.state:type_name -> raftkv.v1.TaskState
-	79, // 18: raftkv.v1.TaskRecord.labels:type_name -> raftkv.v1.TaskRecord.LabelsEntry
-	6,  // 19: raftkv.v1.TaskRecord.refs:type_name -> raftkv.v1.StateRef
-	1,  // 20: raftkv.v1.TaskRecord.desired:type_name -> raftkv.v1.TaskState
-	29, // 21: raftkv.v1.TaskRecord.status:type_name -> raftkv.v1.TaskStatus
-	30, // 22: raftkv.v1.CreateTaskRequest.task:type_name -> raftkv.v1.TaskRecord
-	30, // 23: raftkv.v1.CreateTaskResponse.task:type_name -> raftkv.v1.TaskRecord
-	30, // 24: raftkv.v1.AssignTaskResponse.task:type_name -> raftkv.v1.TaskRecord
-	1,  // 25: raftkv.v1.SetDesiredRequest.desired:type_name -> raftkv.v1.TaskState
-	30, // 26: raftkv.v1.SetDesiredResponse.task:type_name -> raftkv.v1.TaskRecord
-	29, // 27: raftkv.v1.SetTaskStatusRequest.status:type_name -> raftkv.v1.TaskStatus
-	30, // 28: raftkv.v1.GetTaskResponse.task:type_name -> raftkv.v1.TaskRecord
-	44, // 29: raftkv.v1.ListTasksRequest.slot:type_name -> raftkv.v1.TaskSlot
-	1,  // 30: raftkv.v1.ListTasksRequest.desired:type_name -> raftkv.v1.TaskState
-	25, // 31: raftkv.v1.ListTasksRequest.label:type_name -> raftkv.v1.StateLabel
-	30, // 32: raftkv.v1.ListTasksResponse.tasks:type_name -> raftkv.v1.TaskRecord
-	30, // 33: raftkv.v1.WatchTasksResponse.tasks:type_name -> raftkv.v1.TaskRecord
-	80, // 34: raftkv.v1.NodeInfo.labels:type_name -> raftkv.v1.NodeInfo.LabelsEntry
-	2,  // 35: raftkv.v1.NodeInfo.availability:type_name -> raftkv.v1.NodeAvailability
-	3,  // 36: raftkv.v1.NodeInfo.state:type_name -> raftkv.v1.NodePresence
-	4,  // 37: raftkv.v1.CreateJoinTokenRequest.kind:type_name -> raftkv.v1.JoinTokenKind
-	50, // 38: raftkv.v1.GetNodeResponse.node:type_name -> raftkv.v1.NodeInfo
-	50, // 39: raftkv.v1.ListNodesResponse.nodes:type_name -> raftkv.v1.NodeInfo
-	50, // 40: raftkv.v1.WatchNodesResponse.nodes:type_name -> raftkv.v1.NodeInfo
-	50, // 41: raftkv.v1.UpdateNodeRequest.node:type_name -> raftkv.v1.NodeInfo
-	50, // 42: raftkv.v1.UpdateNodeResponse.node:type_name -> raftkv.v1.NodeInfo
-	50, // 43: raftkv.v1.SetNodeDownResponse.node:type_name -> raftkv.v1.NodeInfo
-	7,  // 44: raftkv.v1.Change.create:type_name -> raftkv.v1.StateObject
-	7,  // 45: raftkv.v1.Change.update:type_name -> raftkv.v1.StateObject
-	14, // 46: raftkv.v1.Change.delete:type_name -> raftkv.v1.DeleteObjectRequest
-	31, // 47: raftkv.v1.Change.create_task:type_name -> raftkv.v1.CreateTaskRequest
-	33, // 48: raftkv.v1.Change.assign:type_name -> raftkv.v1.AssignTaskRequest
-	35, // 49: raftkv.v1.Change.set_desired:type_name -> raftkv.v1.SetDesiredRequest
-	30, // 50: raftkv.v1.Change.adopt:type_name -> raftkv.v1.TaskRecord
-	67, // 51: raftkv.v1.ApplyRequest.changes:type_name -> raftkv.v1.Change
-	7,  // 52: raftkv.v1.Changed.object:type_name -> raftkv.v1.StateObject
-	30, // 53: raftkv.v1.Changed.task:type_name -> raftkv.v1.TaskRecord
-	69, // 54: raftkv.v1.ApplyResponse.changed:type_name -> raftkv.v1.Changed
-	5,  // 55: raftkv.v1.AlertRecord.cause:type_name -> raftkv.v1.AlertCause
-	5,  // 56: raftkv.v1.RaiseAlertRequest.cause:type_name -> raftkv.v1.AlertCause
-	5,  // 57: raftkv.v1.EndAlertRequest.cause:type_name -> raftkv.v1.AlertCause
-	71, // 58: raftkv.v1.ListAlertsResponse.alerts:type_name -> raftkv.v1.AlertRecord
-	10, // 59: raftkv.v1.StateService.CreateObject:input_type -> raftkv.v1.CreateObjectRequest
-	12, // 60: raftkv.v1.StateService.UpdateObject:input_type -> raftkv.v1.UpdateObjectRequest
-	14, // 61: raftkv.v1.StateService.DeleteObject:input_type -> raftkv.v1.DeleteObjectRequest
-	16, // 62: raftkv.v1.StateService.SetObjectStatus:input_type -> raftkv.v1.SetObjectStatusRequest
-	18, // 63: raftkv.v1.StateService.GetObject:input_type -> raftkv.v1.GetObjectRequest
-	24, // 64: raftkv.v1.StateService.ListObjects:input_type -> raftkv.v1.ListObjectsRequest
-	20, // 65: raftkv.v1.StateService.AddIndex:input_type -> raftkv.v1.AddIndexRequest
-	22, // 66: raftkv.v1.StateService.RemoveIndex:input_type -> raftkv.v1.RemoveIndexRequest
-	68, // 67: raftkv.v1.StateService.Apply:input_type -> raftkv.v1.ApplyRequest
-	8,  // 68: raftkv.v1.StateService.AcquireFence:input_type -> raftkv.v1.AcquireFenceRequest
-	27, // 69: raftkv.v1.StateService.WatchObjects:input_type -> raftkv.v1.WatchObjectsRequest
-	31, // 70: raftkv.v1.TaskService.CreateTask:input_type -> raftkv.v1.CreateTaskRequest
-	33, // 71: raftkv.v1.TaskService.AssignTask:input_type -> raftkv.v1.AssignTaskRequest
-	35, // 72: raftkv.v1.TaskService.SetDesired:input_type -> raftkv.v1.SetDesiredRequest
-	37, // 73: raftkv.v1.TaskService.SetTaskStatus:input_type -> raftkv.v1.SetTaskStatusRequest
-	39, // 74: raftkv.v1.TaskService.DeleteTask:input_type -> raftkv.v1.DeleteTaskRequest
-	41, // 75: raftkv.v1.TaskService.GetTask:input_type -> raftkv.v1.GetTaskRequest
-	43, // 76: raftkv.v1.TaskService.ListTasks:input_type -> raftkv.v1.ListTasksRequest
-	46, // 77: raftkv.v1.TaskService.WatchTasks:input_type -> raftkv.v1.WatchTasksRequest
-	48, // 78: raftkv.v1.TaskService.TrimTasks:input_type -> raftkv.v1.TrimTasksRequest
-	55, // 79: raftkv.v1.TaskService.GetNode:input_type -> raftkv.v1.GetNodeRequest
-	57, // 80: raftkv.v1.TaskService.ListNodes:input_type -> raftkv.v1.ListNodesRequest
-	59, // 81: raftkv.v1.TaskService.WatchNodes:input_type -> raftkv.v1.WatchNodesRequest
-	61, // 82: raftkv.v1.TaskService.UpdateNode:input_type -> raftkv.v1.UpdateNodeRequest
-	63, // 83: raftkv.v1.TaskService.SetNodeDown:input_type -> raftkv.v1.SetNodeDownRequest
-	65, // 84: raftkv.v1.TaskService.DeleteNode:input_type -> raftkv.v1.DeleteNodeRequest
-	51, // 85: raftkv.v1.TaskService.CreateJoinToken:input_type -> raftkv.v1.CreateJoinTokenRequest
-	53, // 86: raftkv.v1.TaskService.RemoveNode:input_type -> raftkv.v1.RemoveNodeRequest
-	72, // 87: raftkv.v1.AlertService.RaiseAlert:input_type -> raftkv.v1.RaiseAlertRequest
-	74, // 88: raftkv.v1.AlertService.EndAlert:input_type -> raftkv.v1.EndAlertRequest
-	76, // 89: raftkv.v1.AlertService.ListAlerts:input_type -> raftkv.v1.ListAlertsRequest
-	11, // 90: raftkv.v1.StateService.CreateObject:output_type -> raftkv.v1.CreateObjectResponse
-	13, // 91: raftkv.v1.StateService.UpdateObject:output_type -> raftkv.v1.UpdateObjectResponse
-	15, // 92: raftkv.v1.StateService.DeleteObject:output_type -> raftkv.v1.DeleteObjectResponse
-	17, // 93: raftkv.v1.StateService.SetObjectStatus:output_type -> raftkv.v1.SetObjectStatusResponse
-	19, // 94: raftkv.v1.StateService.GetObject:output_type -> raftkv.v1.GetObjectResponse
-	26, // 95: raftkv.v1.StateService.ListObjects:output_type -> raftkv.v1.ListObjectsResponse
-	21, // 96: raftkv.v1.StateService.AddIndex:output_type -> raftkv.v1.AddIndexResponse
-	23, // 97: raftkv.v1.StateService.RemoveIndex:output_type -> raftkv.v1.RemoveIndexResponse
-	70, // 98: raftkv.v1.StateService.Apply:output_type -> raftkv.v1.ApplyResponse
-	9,  // 99: raftkv.v1.StateService.AcquireFence:output_type -> raftkv.v1.AcquireFenceResponse
-	28, // 100: raftkv.v1.StateService.WatchObjects:output_type -> raftkv.v1.WatchObjectsResponse
-	32, // 101: raftkv.v1.TaskService.CreateTask:output_type -> raftkv.v1.CreateTaskResponse
-	34, // 102: raftkv.v1.TaskService.AssignTask:output_type -> raftkv.v1.AssignTaskResponse
-	36, // 103: raftkv.v1.TaskService.SetDesired:output_type -> raftkv.v1.SetDesiredResponse
-	38, // 104: raftkv.v1.TaskService.SetTaskStatus:output_type -> raftkv.v1.SetTaskStatusResponse
-	40, // 105: raftkv.v1.TaskService.DeleteTask:output_type -> raftkv.v1.DeleteTaskResponse
-	42, // 106: raftkv.v1.TaskService.GetTask:output_type -> raftkv.v1.GetTaskResponse
-	45, // 107: raftkv.v1.TaskService.ListTasks:output_type -> raftkv.v1.ListTasksResponse
-	47, // 108: raftkv.v1.TaskService.WatchTasks:output_type -> raftkv.v1.WatchTasksResponse
-	49, // 109: raftkv.v1.TaskService.TrimTasks:output_type -> raftkv.v1.TrimTasksResponse
-	56, // 110: raftkv.v1.TaskService.GetNode:output_type -> raftkv.v1.GetNodeResponse
-	58, // 111: raftkv.v1.TaskService.ListNodes:output_type -> raftkv.v1.ListNodesResponse
-	60, // 112: raftkv.v1.TaskService.WatchNodes:output_type -> raftkv.v1.WatchNodesResponse
-	62, // 113: raftkv.v1.TaskService.UpdateNode:output_type -> raftkv.v1.UpdateNodeResponse
-	64, // 114: raftkv.v1.TaskService.SetNodeDown:output_type -> raftkv.v1.SetNodeDownResponse
-	66, // 115: raftkv.v1.TaskService.DeleteNode:output_type -> raftkv.v1.DeleteNodeResponse
-	52, // 116: raftkv.v1.TaskService.CreateJoinToken:output_type -> raftkv.v1.CreateJoinTokenResponse
-	54, // 117: raftkv.v1.TaskService.RemoveNode:output_type -> raftkv.v1.RemoveNodeResponse
-	73, // 118: raftkv.v1.AlertService.RaiseAlert:output_type -> raftkv.v1.RaiseAlertResponse
-	75, // 119: raftkv.v1.AlertService.EndAlert:output_type -> raftkv.v1.EndAlertResponse
-	77, // 120: raftkv.v1.AlertService.ListAlerts:output_type -> raftkv.v1.ListAlertsResponse
-	90, // [90:121] is the sub-list for method output_type
-	59, // [59:90] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	6,  // 4: raftkv.v1.SetObjectStatusRequest.key:type_name -> raftkv.v1.StateRef
+	7,  // 5: raftkv.v1.GetObjectResponse.object:type_name -> raftkv.v1.StateObject
+	19, // 6: raftkv.v1.ListObjectsRequest.label:type_name -> raftkv.v1.StateLabel
+	6,  // 7: raftkv.v1.ListObjectsRequest.refers_to:type_name -> raftkv.v1.StateRef
+	19, // 8: raftkv.v1.ListObjectsRequest.index:type_name -> raftkv.v1.StateLabel
+	7,  // 9: raftkv.v1.ListObjectsResponse.objects:type_name -> raftkv.v1.StateObject
+	7,  // 10: raftkv.v1.WatchObjectsResponse.objects:type_name -> raftkv.v1.StateObject
+	6,  // 11: raftkv.v1.WatchObjectsResponse.removed:type_name -> raftkv.v1.StateRef
+	1,  // 12: raftkv.v1.TaskStatus.state:type_name -> raftkv.v1.TaskState
+	71, // 13: raftkv.v1.TaskRecord.labels:type_name -> raftkv.v1.TaskRecord.LabelsEntry
+	6,  // 14: raftkv.v1.TaskRecord.refs:type_name -> raftkv.v1.StateRef
+	1,  // 15: raftkv.v1.TaskRecord.desired:type_name -> raftkv.v1.TaskState
+	23, // 16: raftkv.v1.TaskRecord.status:type_name -> raftkv.v1.TaskStatus
+	24, // 17: raftkv.v1.CreateTaskRequest.task:type_name -> raftkv.v1.TaskRecord
+	24, // 18: raftkv.v1.CreateTaskResponse.task:type_name -> raftkv.v1.TaskRecord
+	23, // 19: raftkv.v1.SetTaskStatusRequest.status:type_name -> raftkv.v1.TaskStatus
+	24, // 20: raftkv.v1.GetTaskResponse.task:type_name -> raftkv.v1.TaskRecord
+	32, // 21: raftkv.v1.ListTasksRequest.slot:type_name -> raftkv.v1.TaskSlot
+	1,  // 22: raftkv.v1.ListTasksRequest.desired:type_name -> raftkv.v1.TaskState
+	19, // 23: raftkv.v1.ListTasksRequest.label:type_name -> raftkv.v1.StateLabel
+	24, // 24: raftkv.v1.ListTasksResponse.tasks:type_name -> raftkv.v1.TaskRecord
+	24, // 25: raftkv.v1.WatchTasksResponse.tasks:type_name -> raftkv.v1.TaskRecord
+	72, // 26: raftkv.v1.NodeInfo.labels:type_name -> raftkv.v1.NodeInfo.LabelsEntry
+	2,  // 27: raftkv.v1.NodeInfo.availability:type_name -> raftkv.v1.NodeAvailability
+	3,  // 28: raftkv.v1.NodeInfo.state:type_name -> raftkv.v1.NodePresence
+	4,  // 29: raftkv.v1.CreateJoinTokenRequest.kind:type_name -> raftkv.v1.JoinTokenKind
+	38, // 30: raftkv.v1.GetNodeResponse.node:type_name -> raftkv.v1.NodeInfo
+	38, // 31: raftkv.v1.ListNodesResponse.nodes:type_name -> raftkv.v1.NodeInfo
+	38, // 32: raftkv.v1.WatchNodesResponse.nodes:type_name -> raftkv.v1.NodeInfo
+	38, // 33: raftkv.v1.UpdateNodeRequest.node:type_name -> raftkv.v1.NodeInfo
+	38, // 34: raftkv.v1.UpdateNodeResponse.node:type_name -> raftkv.v1.NodeInfo
+	38, // 35: raftkv.v1.SetNodeDownResponse.node:type_name -> raftkv.v1.NodeInfo
+	7,  // 36: raftkv.v1.Change.create:type_name -> raftkv.v1.StateObject
+	7,  // 37: raftkv.v1.Change.update:type_name -> raftkv.v1.StateObject
+	56, // 38: raftkv.v1.Change.delete:type_name -> raftkv.v1.ObjectDeletion
+	57, // 39: raftkv.v1.Change.create_task:type_name -> raftkv.v1.NewTask
+	58, // 40: raftkv.v1.Change.assign:type_name -> raftkv.v1.TaskAssignment
+	59, // 41: raftkv.v1.Change.set_desired:type_name -> raftkv.v1.DesiredState
+	24, // 42: raftkv.v1.Change.adopt:type_name -> raftkv.v1.TaskRecord
+	6,  // 43: raftkv.v1.ObjectDeletion.key:type_name -> raftkv.v1.StateRef
+	24, // 44: raftkv.v1.NewTask.task:type_name -> raftkv.v1.TaskRecord
+	1,  // 45: raftkv.v1.DesiredState.desired:type_name -> raftkv.v1.TaskState
+	55, // 46: raftkv.v1.ApplyRequest.changes:type_name -> raftkv.v1.Change
+	7,  // 47: raftkv.v1.Changed.object:type_name -> raftkv.v1.StateObject
+	24, // 48: raftkv.v1.Changed.task:type_name -> raftkv.v1.TaskRecord
+	61, // 49: raftkv.v1.ApplyResponse.changed:type_name -> raftkv.v1.Changed
+	5,  // 50: raftkv.v1.AlertRecord.cause:type_name -> raftkv.v1.AlertCause
+	5,  // 51: raftkv.v1.RaiseAlertRequest.cause:type_name -> raftkv.v1.AlertCause
+	5,  // 52: raftkv.v1.EndAlertRequest.cause:type_name -> raftkv.v1.AlertCause
+	63, // 53: raftkv.v1.ListAlertsResponse.alerts:type_name -> raftkv.v1.AlertRecord
+	60, // 54: raftkv.v1.StateService.Apply:input_type -> raftkv.v1.ApplyRequest
+	10, // 55: raftkv.v1.StateService.SetObjectStatus:input_type -> raftkv.v1.SetObjectStatusRequest
+	12, // 56: raftkv.v1.StateService.GetObject:input_type -> raftkv.v1.GetObjectRequest
+	18, // 57: raftkv.v1.StateService.ListObjects:input_type -> raftkv.v1.ListObjectsRequest
+	14, // 58: raftkv.v1.StateService.AddIndex:input_type -> raftkv.v1.AddIndexRequest
+	16, // 59: raftkv.v1.StateService.RemoveIndex:input_type -> raftkv.v1.RemoveIndexRequest
+	8,  // 60: raftkv.v1.StateService.AcquireFence:input_type -> raftkv.v1.AcquireFenceRequest
+	21, // 61: raftkv.v1.StateService.WatchObjects:input_type -> raftkv.v1.WatchObjectsRequest
+	25, // 62: raftkv.v1.TaskService.CreateTask:input_type -> raftkv.v1.CreateTaskRequest
+	27, // 63: raftkv.v1.TaskService.SetTaskStatus:input_type -> raftkv.v1.SetTaskStatusRequest
+	29, // 64: raftkv.v1.TaskService.GetTask:input_type -> raftkv.v1.GetTaskRequest
+	31, // 65: raftkv.v1.TaskService.ListTasks:input_type -> raftkv.v1.ListTasksRequest
+	34, // 66: raftkv.v1.TaskService.WatchTasks:input_type -> raftkv.v1.WatchTasksRequest
+	36, // 67: raftkv.v1.TaskService.TrimTasks:input_type -> raftkv.v1.TrimTasksRequest
+	43, // 68: raftkv.v1.TaskService.GetNode:input_type -> raftkv.v1.GetNodeRequest
+	45, // 69: raftkv.v1.TaskService.ListNodes:input_type -> raftkv.v1.ListNodesRequest
+	47, // 70: raftkv.v1.TaskService.WatchNodes:input_type -> raftkv.v1.WatchNodesRequest
+	49, // 71: raftkv.v1.TaskService.UpdateNode:input_type -> raftkv.v1.UpdateNodeRequest
+	51, // 72: raftkv.v1.TaskService.SetNodeDown:input_type -> raftkv.v1.SetNodeDownRequest
+	53, // 73: raftkv.v1.TaskService.DeleteNode:input_type -> raftkv.v1.DeleteNodeRequest
+	39, // 74: raftkv.v1.TaskService.CreateJoinToken:input_type -> raftkv.v1.CreateJoinTokenRequest
+	41, // 75: raftkv.v1.TaskService.RevokeNode:input_type -> raftkv.v1.RevokeNodeRequest
+	64, // 76: raftkv.v1.AlertService.RaiseAlert:input_type -> raftkv.v1.RaiseAlertRequest
+	66, // 77: raftkv.v1.AlertService.EndAlert:input_type -> raftkv.v1.EndAlertRequest
+	68, // 78: raftkv.v1.AlertService.ListAlerts:input_type -> raftkv.v1.ListAlertsRequest
+	62, // 79: raftkv.v1.StateService.Apply:output_type -> raftkv.v1.ApplyResponse
+	11, // 80: raftkv.v1.StateService.SetObjectStatus:output_type -> raftkv.v1.SetObjectStatusResponse
+	13, // 81: raftkv.v1.StateService.GetObject:output_type -> raftkv.v1.GetObjectResponse
+	20, // 82: raftkv.v1.StateService.ListObjects:output_type -> raftkv.v1.ListObjectsResponse
+	15, // 83: raftkv.v1.StateService.AddIndex:output_type -> raftkv.v1.AddIndexResponse
+	17, // 84: raftkv.v1.StateService.RemoveIndex:output_type -> raftkv.v1.RemoveIndexResponse
+	9,  // 85: raftkv.v1.StateService.AcquireFence:output_type -> raftkv.v1.AcquireFenceResponse
+	22, // 86: raftkv.v1.StateService.WatchObjects:output_type -> raftkv.v1.WatchObjectsResponse
+	26, // 87: raftkv.v1.TaskService.CreateTask:output_type -> raftkv.v1.CreateTaskResponse
+	28, // 88: raftkv.v1.TaskService.SetTaskStatus:output_type -> raftkv.v1.SetTaskStatusResponse
+	30, // 89: raftkv.v1.TaskService.GetTask:output_type -> raftkv.v1.GetTaskResponse
+	33, // 90: raftkv.v1.TaskService.ListTasks:output_type -> raftkv.v1.ListTasksResponse
+	35, // 91: raftkv.v1.TaskService.WatchTasks:output_type -> raftkv.v1.WatchTasksResponse
+	37, // 92: raftkv.v1.TaskService.TrimTasks:output_type -> raftkv.v1.TrimTasksResponse
+	44, // 93: raftkv.v1.TaskService.GetNode:output_type -> raftkv.v1.GetNodeResponse
+	46, // 94: raftkv.v1.TaskService.ListNodes:output_type -> raftkv.v1.ListNodesResponse
+	48, // 95: raftkv.v1.TaskService.WatchNodes:output_type -> raftkv.v1.WatchNodesResponse
+	50, // 96: raftkv.v1.TaskService.UpdateNode:output_type -> raftkv.v1.UpdateNodeResponse
+	52, // 97: raftkv.v1.TaskService.SetNodeDown:output_type -> raftkv.v1.SetNodeDownResponse
+	54, // 98: raftkv.v1.TaskService.DeleteNode:output_type -> raftkv.v1.DeleteNodeResponse
+	40, // 99: raftkv.v1.TaskService.CreateJoinToken:output_type -> raftkv.v1.CreateJoinTokenResponse
+	42, // 100: raftkv.v1.TaskService.RevokeNode:output_type -> raftkv.v1.RevokeNodeResponse
+	65, // 101: raftkv.v1.AlertService.RaiseAlert:output_type -> raftkv.v1.RaiseAlertResponse
+	67, // 102: raftkv.v1.AlertService.EndAlert:output_type -> raftkv.v1.EndAlertResponse
+	69, // 103: raftkv.v1.AlertService.ListAlerts:output_type -> raftkv.v1.ListAlertsResponse
+	79, // [79:104] is the sub-list for method output_type
+	54, // [54:79] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_raftkv_v1_orchestration_proto_init() }
@@ -5542,16 +5063,16 @@ func file_raftkv_v1_orchestration_proto_init() {
 	if File_raftkv_v1_orchestration_proto != nil {
 		return
 	}
-	file_raftkv_v1_orchestration_proto_msgTypes[23].OneofWrappers = []any{}
-	file_raftkv_v1_orchestration_proto_msgTypes[25].OneofWrappers = []any{}
-	file_raftkv_v1_orchestration_proto_msgTypes[37].OneofWrappers = []any{
+	file_raftkv_v1_orchestration_proto_msgTypes[17].OneofWrappers = []any{}
+	file_raftkv_v1_orchestration_proto_msgTypes[19].OneofWrappers = []any{}
+	file_raftkv_v1_orchestration_proto_msgTypes[25].OneofWrappers = []any{
 		(*ListTasksRequest_Node)(nil),
 		(*ListTasksRequest_Service)(nil),
 		(*ListTasksRequest_Slot)(nil),
 		(*ListTasksRequest_Desired)(nil),
 		(*ListTasksRequest_Label)(nil),
 	}
-	file_raftkv_v1_orchestration_proto_msgTypes[61].OneofWrappers = []any{
+	file_raftkv_v1_orchestration_proto_msgTypes[49].OneofWrappers = []any{
 		(*Change_Create)(nil),
 		(*Change_Update)(nil),
 		(*Change_Delete)(nil),
@@ -5561,7 +5082,8 @@ func file_raftkv_v1_orchestration_proto_init() {
 		(*Change_DeleteTask)(nil),
 		(*Change_Adopt)(nil),
 	}
-	file_raftkv_v1_orchestration_proto_msgTypes[63].OneofWrappers = []any{
+	file_raftkv_v1_orchestration_proto_msgTypes[51].OneofWrappers = []any{}
+	file_raftkv_v1_orchestration_proto_msgTypes[55].OneofWrappers = []any{
 		(*Changed_Object)(nil),
 		(*Changed_Task)(nil),
 	}
@@ -5571,7 +5093,7 @@ func file_raftkv_v1_orchestration_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftkv_v1_orchestration_proto_rawDesc), len(file_raftkv_v1_orchestration_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   75,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   3,
 		},

@@ -22,15 +22,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	StateService_CreateObject_FullMethodName    = "/raftkv.v1.StateService/CreateObject"
-	StateService_UpdateObject_FullMethodName    = "/raftkv.v1.StateService/UpdateObject"
-	StateService_DeleteObject_FullMethodName    = "/raftkv.v1.StateService/DeleteObject"
+	StateService_Apply_FullMethodName           = "/raftkv.v1.StateService/Apply"
 	StateService_SetObjectStatus_FullMethodName = "/raftkv.v1.StateService/SetObjectStatus"
 	StateService_GetObject_FullMethodName       = "/raftkv.v1.StateService/GetObject"
 	StateService_ListObjects_FullMethodName     = "/raftkv.v1.StateService/ListObjects"
 	StateService_AddIndex_FullMethodName        = "/raftkv.v1.StateService/AddIndex"
 	StateService_RemoveIndex_FullMethodName     = "/raftkv.v1.StateService/RemoveIndex"
-	StateService_Apply_FullMethodName           = "/raftkv.v1.StateService/Apply"
 	StateService_AcquireFence_FullMethodName    = "/raftkv.v1.StateService/AcquireFence"
 	StateService_WatchObjects_FullMethodName    = "/raftkv.v1.StateService/WatchObjects"
 )
@@ -41,12 +38,8 @@ const (
 //
 // The desired state: objects of any kind, such as services, networks and secrets.
 type StateServiceClient interface {
-	// Creates an object.
-	CreateObject(ctx context.Context, in *CreateObjectRequest, opts ...grpc.CallOption) (*CreateObjectResponse, error)
-	// Updates an object except for its status. The version must match the stored one.
-	UpdateObject(ctx context.Context, in *UpdateObjectRequest, opts ...grpc.CallOption) (*UpdateObjectResponse, error)
-	// Deletes an object. The version must match the stored one.
-	DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error)
+	// Creates, updates and deletes objects and tasks. All changes are applied atomically, in one revision.
+	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error)
 	// Sets the status of an object without checking its version.
 	SetObjectStatus(ctx context.Context, in *SetObjectStatusRequest, opts ...grpc.CallOption) (*SetObjectStatusResponse, error)
 	// Returns an object by its id or its name.
@@ -57,8 +50,6 @@ type StateServiceClient interface {
 	AddIndex(ctx context.Context, in *AddIndexRequest, opts ...grpc.CallOption) (*AddIndexResponse, error)
 	// Removes an index, if it exists.
 	RemoveIndex(ctx context.Context, in *RemoveIndexRequest, opts ...grpc.CallOption) (*RemoveIndexResponse, error)
-	// Applies several changes of objects and tasks atomically, in one revision.
-	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error)
 	// Acquires a fence for a new leader. Changes with its term are rejected until then.
 	AcquireFence(ctx context.Context, in *AcquireFenceRequest, opts ...grpc.CallOption) (*AcquireFenceResponse, error)
 	// Streams the objects of a kind: first all existing ones, unless it resumes after a revision, then every change.
@@ -73,30 +64,10 @@ func NewStateServiceClient(cc grpc.ClientConnInterface) StateServiceClient {
 	return &stateServiceClient{cc}
 }
 
-func (c *stateServiceClient) CreateObject(ctx context.Context, in *CreateObjectRequest, opts ...grpc.CallOption) (*CreateObjectResponse, error) {
+func (c *stateServiceClient) Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CreateObjectResponse)
-	err := c.cc.Invoke(ctx, StateService_CreateObject_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *stateServiceClient) UpdateObject(ctx context.Context, in *UpdateObjectRequest, opts ...grpc.CallOption) (*UpdateObjectResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(UpdateObjectResponse)
-	err := c.cc.Invoke(ctx, StateService_UpdateObject_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *stateServiceClient) DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DeleteObjectResponse)
-	err := c.cc.Invoke(ctx, StateService_DeleteObject_FullMethodName, in, out, cOpts...)
+	out := new(ApplyResponse)
+	err := c.cc.Invoke(ctx, StateService_Apply_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -153,16 +124,6 @@ func (c *stateServiceClient) RemoveIndex(ctx context.Context, in *RemoveIndexReq
 	return out, nil
 }
 
-func (c *stateServiceClient) Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ApplyResponse)
-	err := c.cc.Invoke(ctx, StateService_Apply_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *stateServiceClient) AcquireFence(ctx context.Context, in *AcquireFenceRequest, opts ...grpc.CallOption) (*AcquireFenceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AcquireFenceResponse)
@@ -198,12 +159,8 @@ type StateService_WatchObjectsClient = grpc.ServerStreamingClient[WatchObjectsRe
 //
 // The desired state: objects of any kind, such as services, networks and secrets.
 type StateServiceServer interface {
-	// Creates an object.
-	CreateObject(context.Context, *CreateObjectRequest) (*CreateObjectResponse, error)
-	// Updates an object except for its status. The version must match the stored one.
-	UpdateObject(context.Context, *UpdateObjectRequest) (*UpdateObjectResponse, error)
-	// Deletes an object. The version must match the stored one.
-	DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error)
+	// Creates, updates and deletes objects and tasks. All changes are applied atomically, in one revision.
+	Apply(context.Context, *ApplyRequest) (*ApplyResponse, error)
 	// Sets the status of an object without checking its version.
 	SetObjectStatus(context.Context, *SetObjectStatusRequest) (*SetObjectStatusResponse, error)
 	// Returns an object by its id or its name.
@@ -214,8 +171,6 @@ type StateServiceServer interface {
 	AddIndex(context.Context, *AddIndexRequest) (*AddIndexResponse, error)
 	// Removes an index, if it exists.
 	RemoveIndex(context.Context, *RemoveIndexRequest) (*RemoveIndexResponse, error)
-	// Applies several changes of objects and tasks atomically, in one revision.
-	Apply(context.Context, *ApplyRequest) (*ApplyResponse, error)
 	// Acquires a fence for a new leader. Changes with its term are rejected until then.
 	AcquireFence(context.Context, *AcquireFenceRequest) (*AcquireFenceResponse, error)
 	// Streams the objects of a kind: first all existing ones, unless it resumes after a revision, then every change.
@@ -230,14 +185,8 @@ type StateServiceServer interface {
 // pointer dereference when methods are called.
 type UnimplementedStateServiceServer struct{}
 
-func (UnimplementedStateServiceServer) CreateObject(context.Context, *CreateObjectRequest) (*CreateObjectResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method CreateObject not implemented")
-}
-func (UnimplementedStateServiceServer) UpdateObject(context.Context, *UpdateObjectRequest) (*UpdateObjectResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method UpdateObject not implemented")
-}
-func (UnimplementedStateServiceServer) DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method DeleteObject not implemented")
+func (UnimplementedStateServiceServer) Apply(context.Context, *ApplyRequest) (*ApplyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Apply not implemented")
 }
 func (UnimplementedStateServiceServer) SetObjectStatus(context.Context, *SetObjectStatusRequest) (*SetObjectStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetObjectStatus not implemented")
@@ -253,9 +202,6 @@ func (UnimplementedStateServiceServer) AddIndex(context.Context, *AddIndexReques
 }
 func (UnimplementedStateServiceServer) RemoveIndex(context.Context, *RemoveIndexRequest) (*RemoveIndexResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveIndex not implemented")
-}
-func (UnimplementedStateServiceServer) Apply(context.Context, *ApplyRequest) (*ApplyResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Apply not implemented")
 }
 func (UnimplementedStateServiceServer) AcquireFence(context.Context, *AcquireFenceRequest) (*AcquireFenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcquireFence not implemented")
@@ -284,56 +230,20 @@ func RegisterStateServiceServer(s grpc.ServiceRegistrar, srv StateServiceServer)
 	s.RegisterService(&StateService_ServiceDesc, srv)
 }
 
-func _StateService_CreateObject_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(CreateObjectRequest)
+func _StateService_Apply_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ApplyRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(StateServiceServer).CreateObject(ctx, in)
+		return srv.(StateServiceServer).Apply(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: StateService_CreateObject_FullMethodName,
+		FullMethod: StateService_Apply_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(StateServiceServer).CreateObject(ctx, req.(*CreateObjectRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _StateService_UpdateObject_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(UpdateObjectRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(StateServiceServer).UpdateObject(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: StateService_UpdateObject_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(StateServiceServer).UpdateObject(ctx, req.(*UpdateObjectRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _StateService_DeleteObject_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DeleteObjectRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(StateServiceServer).DeleteObject(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: StateService_DeleteObject_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(StateServiceServer).DeleteObject(ctx, req.(*DeleteObjectRequest))
+		return srv.(StateServiceServer).Apply(ctx, req.(*ApplyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -428,24 +338,6 @@ func _StateService_RemoveIndex_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
-func _StateService_Apply_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ApplyRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(StateServiceServer).Apply(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: StateService_Apply_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(StateServiceServer).Apply(ctx, req.(*ApplyRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _StateService_AcquireFence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(AcquireFenceRequest)
 	if err := dec(in); err != nil {
@@ -483,16 +375,8 @@ var StateService_ServiceDesc = grpc.ServiceDesc{
 	HandlerType: (*StateServiceServer)(nil),
 	Methods: []grpc.MethodDesc{
 		{
-			MethodName: "CreateObject",
-			Handler:    _StateService_CreateObject_Handler,
-		},
-		{
-			MethodName: "UpdateObject",
-			Handler:    _StateService_UpdateObject_Handler,
-		},
-		{
-			MethodName: "DeleteObject",
-			Handler:    _StateService_DeleteObject_Handler,
+			MethodName: "Apply",
+			Handler:    _StateService_Apply_Handler,
 		},
 		{
 			MethodName: "SetObjectStatus",
@@ -515,10 +399,6 @@ var StateService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _StateService_RemoveIndex_Handler,
 		},
 		{
-			MethodName: "Apply",
-			Handler:    _StateService_Apply_Handler,
-		},
-		{
 			MethodName: "AcquireFence",
 			Handler:    _StateService_AcquireFence_Handler,
 		},
@@ -535,10 +415,7 @@ var StateService_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	TaskService_CreateTask_FullMethodName      = "/raftkv.v1.TaskService/CreateTask"
-	TaskService_AssignTask_FullMethodName      = "/raftkv.v1.TaskService/AssignTask"
-	TaskService_SetDesired_FullMethodName      = "/raftkv.v1.TaskService/SetDesired"
 	TaskService_SetTaskStatus_FullMethodName   = "/raftkv.v1.TaskService/SetTaskStatus"
-	TaskService_DeleteTask_FullMethodName      = "/raftkv.v1.TaskService/DeleteTask"
 	TaskService_GetTask_FullMethodName         = "/raftkv.v1.TaskService/GetTask"
 	TaskService_ListTasks_FullMethodName       = "/raftkv.v1.TaskService/ListTasks"
 	TaskService_WatchTasks_FullMethodName      = "/raftkv.v1.TaskService/WatchTasks"
@@ -550,7 +427,7 @@ const (
 	TaskService_SetNodeDown_FullMethodName     = "/raftkv.v1.TaskService/SetNodeDown"
 	TaskService_DeleteNode_FullMethodName      = "/raftkv.v1.TaskService/DeleteNode"
 	TaskService_CreateJoinToken_FullMethodName = "/raftkv.v1.TaskService/CreateJoinToken"
-	TaskService_RemoveNode_FullMethodName      = "/raftkv.v1.TaskService/RemoveNode"
+	TaskService_RevokeNode_FullMethodName      = "/raftkv.v1.TaskService/RevokeNode"
 )
 
 // TaskServiceClient is the client API for TaskService service.
@@ -559,16 +436,10 @@ const (
 //
 // Tasks, and the nodes that run them.
 type TaskServiceClient interface {
-	// Creates a task. If the id is empty, a random one is used.
+	// Creates a single task, in the same way as StateService.Apply, which also makes all other changes to tasks.
 	CreateTask(ctx context.Context, in *CreateTaskRequest, opts ...grpc.CallOption) (*CreateTaskResponse, error)
-	// Assigns a task to a node. A task can be assigned only once.
-	AssignTask(ctx context.Context, in *AssignTaskRequest, opts ...grpc.CallOption) (*AssignTaskResponse, error)
-	// Sets the desired state of a task.
-	SetDesired(ctx context.Context, in *SetDesiredRequest, opts ...grpc.CallOption) (*SetDesiredResponse, error)
 	// Sets the status of a task on behalf of a manager: up to TASK_STATE_ASSIGNED, or TASK_STATE_ORPHANED.
 	SetTaskStatus(ctx context.Context, in *SetTaskStatusRequest, opts ...grpc.CallOption) (*SetTaskStatusResponse, error)
-	// Deletes a task in any state.
-	DeleteTask(ctx context.Context, in *DeleteTaskRequest, opts ...grpc.CallOption) (*DeleteTaskResponse, error)
 	// Returns a task by its id.
 	GetTask(ctx context.Context, in *GetTaskRequest, opts ...grpc.CallOption) (*GetTaskResponse, error)
 	// Lists tasks. All pages have the same revision.
@@ -592,7 +463,7 @@ type TaskServiceClient interface {
 	// Creates a join token, like `raft-kv token create`. The caller must be an administrator.
 	CreateJoinToken(ctx context.Context, in *CreateJoinTokenRequest, opts ...grpc.CallOption) (*CreateJoinTokenResponse, error)
 	// Revokes the certificate of a worker or client, like `raft-kv node rm`. The caller must be an administrator.
-	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
+	RevokeNode(ctx context.Context, in *RevokeNodeRequest, opts ...grpc.CallOption) (*RevokeNodeResponse, error)
 }
 
 type taskServiceClient struct {
@@ -613,40 +484,10 @@ func (c *taskServiceClient) CreateTask(ctx context.Context, in *CreateTaskReques
 	return out, nil
 }
 
-func (c *taskServiceClient) AssignTask(ctx context.Context, in *AssignTaskRequest, opts ...grpc.CallOption) (*AssignTaskResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AssignTaskResponse)
-	err := c.cc.Invoke(ctx, TaskService_AssignTask_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *taskServiceClient) SetDesired(ctx context.Context, in *SetDesiredRequest, opts ...grpc.CallOption) (*SetDesiredResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SetDesiredResponse)
-	err := c.cc.Invoke(ctx, TaskService_SetDesired_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *taskServiceClient) SetTaskStatus(ctx context.Context, in *SetTaskStatusRequest, opts ...grpc.CallOption) (*SetTaskStatusResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetTaskStatusResponse)
 	err := c.cc.Invoke(ctx, TaskService_SetTaskStatus_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *taskServiceClient) DeleteTask(ctx context.Context, in *DeleteTaskRequest, opts ...grpc.CallOption) (*DeleteTaskResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DeleteTaskResponse)
-	err := c.cc.Invoke(ctx, TaskService_DeleteTask_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -781,10 +622,10 @@ func (c *taskServiceClient) CreateJoinToken(ctx context.Context, in *CreateJoinT
 	return out, nil
 }
 
-func (c *taskServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error) {
+func (c *taskServiceClient) RevokeNode(ctx context.Context, in *RevokeNodeRequest, opts ...grpc.CallOption) (*RevokeNodeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RemoveNodeResponse)
-	err := c.cc.Invoke(ctx, TaskService_RemoveNode_FullMethodName, in, out, cOpts...)
+	out := new(RevokeNodeResponse)
+	err := c.cc.Invoke(ctx, TaskService_RevokeNode_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -797,16 +638,10 @@ func (c *taskServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeReques
 //
 // Tasks, and the nodes that run them.
 type TaskServiceServer interface {
-	// Creates a task. If the id is empty, a random one is used.
+	// Creates a single task, in the same way as StateService.Apply, which also makes all other changes to tasks.
 	CreateTask(context.Context, *CreateTaskRequest) (*CreateTaskResponse, error)
-	// Assigns a task to a node. A task can be assigned only once.
-	AssignTask(context.Context, *AssignTaskRequest) (*AssignTaskResponse, error)
-	// Sets the desired state of a task.
-	SetDesired(context.Context, *SetDesiredRequest) (*SetDesiredResponse, error)
 	// Sets the status of a task on behalf of a manager: up to TASK_STATE_ASSIGNED, or TASK_STATE_ORPHANED.
 	SetTaskStatus(context.Context, *SetTaskStatusRequest) (*SetTaskStatusResponse, error)
-	// Deletes a task in any state.
-	DeleteTask(context.Context, *DeleteTaskRequest) (*DeleteTaskResponse, error)
 	// Returns a task by its id.
 	GetTask(context.Context, *GetTaskRequest) (*GetTaskResponse, error)
 	// Lists tasks. All pages have the same revision.
@@ -830,7 +665,7 @@ type TaskServiceServer interface {
 	// Creates a join token, like `raft-kv token create`. The caller must be an administrator.
 	CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error)
 	// Revokes the certificate of a worker or client, like `raft-kv node rm`. The caller must be an administrator.
-	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
+	RevokeNode(context.Context, *RevokeNodeRequest) (*RevokeNodeResponse, error)
 	mustEmbedUnimplementedTaskServiceServer()
 }
 
@@ -844,17 +679,8 @@ type UnimplementedTaskServiceServer struct{}
 func (UnimplementedTaskServiceServer) CreateTask(context.Context, *CreateTaskRequest) (*CreateTaskResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateTask not implemented")
 }
-func (UnimplementedTaskServiceServer) AssignTask(context.Context, *AssignTaskRequest) (*AssignTaskResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method AssignTask not implemented")
-}
-func (UnimplementedTaskServiceServer) SetDesired(context.Context, *SetDesiredRequest) (*SetDesiredResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method SetDesired not implemented")
-}
 func (UnimplementedTaskServiceServer) SetTaskStatus(context.Context, *SetTaskStatusRequest) (*SetTaskStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTaskStatus not implemented")
-}
-func (UnimplementedTaskServiceServer) DeleteTask(context.Context, *DeleteTaskRequest) (*DeleteTaskResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method DeleteTask not implemented")
 }
 func (UnimplementedTaskServiceServer) GetTask(context.Context, *GetTaskRequest) (*GetTaskResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTask not implemented")
@@ -889,8 +715,8 @@ func (UnimplementedTaskServiceServer) DeleteNode(context.Context, *DeleteNodeReq
 func (UnimplementedTaskServiceServer) CreateJoinToken(context.Context, *CreateJoinTokenRequest) (*CreateJoinTokenResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateJoinToken not implemented")
 }
-func (UnimplementedTaskServiceServer) RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
+func (UnimplementedTaskServiceServer) RevokeNode(context.Context, *RevokeNodeRequest) (*RevokeNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeNode not implemented")
 }
 func (UnimplementedTaskServiceServer) mustEmbedUnimplementedTaskServiceServer() {}
 func (UnimplementedTaskServiceServer) testEmbeddedByValue()                     {}
@@ -931,42 +757,6 @@ func _TaskService_CreateTask_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
-func _TaskService_AssignTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AssignTaskRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TaskServiceServer).AssignTask(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TaskService_AssignTask_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TaskServiceServer).AssignTask(ctx, req.(*AssignTaskRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _TaskService_SetDesired_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(SetDesiredRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TaskServiceServer).SetDesired(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TaskService_SetDesired_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TaskServiceServer).SetDesired(ctx, req.(*SetDesiredRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _TaskService_SetTaskStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetTaskStatusRequest)
 	if err := dec(in); err != nil {
@@ -981,24 +771,6 @@ func _TaskService_SetTaskStatus_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(TaskServiceServer).SetTaskStatus(ctx, req.(*SetTaskStatusRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _TaskService_DeleteTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DeleteTaskRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TaskServiceServer).DeleteTask(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TaskService_DeleteTask_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TaskServiceServer).DeleteTask(ctx, req.(*DeleteTaskRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1187,20 +959,20 @@ func _TaskService_CreateJoinToken_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _TaskService_RemoveNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RemoveNodeRequest)
+func _TaskService_RevokeNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeNodeRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(TaskServiceServer).RemoveNode(ctx, in)
+		return srv.(TaskServiceServer).RevokeNode(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: TaskService_RemoveNode_FullMethodName,
+		FullMethod: TaskService_RevokeNode_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TaskServiceServer).RemoveNode(ctx, req.(*RemoveNodeRequest))
+		return srv.(TaskServiceServer).RevokeNode(ctx, req.(*RevokeNodeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1217,20 +989,8 @@ var TaskService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _TaskService_CreateTask_Handler,
 		},
 		{
-			MethodName: "AssignTask",
-			Handler:    _TaskService_AssignTask_Handler,
-		},
-		{
-			MethodName: "SetDesired",
-			Handler:    _TaskService_SetDesired_Handler,
-		},
-		{
 			MethodName: "SetTaskStatus",
 			Handler:    _TaskService_SetTaskStatus_Handler,
-		},
-		{
-			MethodName: "DeleteTask",
-			Handler:    _TaskService_DeleteTask_Handler,
 		},
 		{
 			MethodName: "GetTask",
@@ -1269,8 +1029,8 @@ var TaskService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _TaskService_CreateJoinToken_Handler,
 		},
 		{
-			MethodName: "RemoveNode",
-			Handler:    _TaskService_RemoveNode_Handler,
+			MethodName: "RevokeNode",
+			Handler:    _TaskService_RevokeNode_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -14,10 +14,10 @@ use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember, Reply};
 use raft_kv_grpc::raftkv::rollback_service_server::RollbackService;
 use raft_kv_grpc::raftkv::{
-    CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference,
-    ListPointsRequest, ListPointsResponse, Point, RemovePointRequest, RemovePointResponse,
-    RemoveScheduleRequest, RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule,
-    SetScheduleRequest, SetScheduleResponse,
+    CreatePointRequest, CreatePointResponse, Difference, ListPointsRequest, ListPointsResponse,
+    Point, PreviewRollbackRequest, PreviewRollbackResponse, RemovePointRequest,
+    RemovePointResponse, RemoveScheduleRequest, RemoveScheduleResponse, RollBackRequest,
+    RollBackResponse, Schedule, SetScheduleRequest, SetScheduleResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -50,13 +50,13 @@ fn schedule(status: ScheduleStatus) -> Schedule {
     Schedule { name, every: every.as_secs(), keep, last: status.last.map_or(0, to_millis) }
 }
 
-fn part(header: Header, page: DiffPage) -> DiffResponse {
+fn part(header: Header, page: DiffPage) -> PreviewRollbackResponse {
     let differences = page.changes.into_iter().map(|difference| Difference {
         key: difference.key,
         then: difference.old.map(convert::key_value),
         now: difference.new.map(convert::key_value),
     });
-    DiffResponse {
+    PreviewRollbackResponse {
         header: convert::header(Header { revision: page.to, ..header }),
         from: page.from,
         to: page.to,
@@ -81,7 +81,7 @@ fn all_parts(
     client: LocalMember,
     request: raft_kv::history::DiffRequest,
     budget: ResponseBudget,
-) -> impl Stream<Item = (Result<DiffResponse, Status>, BudgetPermit)> {
+) -> impl Stream<Item = (Result<PreviewRollbackResponse, Status>, BudgetPermit)> {
     stream::unfold(Some((client, request, budget)), |state| async move {
         let (client, mut request, budget) = state?;
         let held = budget.take(RESERVED_PAGE_BYTES).await;
@@ -166,11 +166,14 @@ impl RollbackService for EtcdApi {
         Ok(Response::new(RemoveScheduleResponse { header: convert::header(header) }))
     }
 
-    type DiffStream = ResponseStream<DiffResponse>;
+    type PreviewRollbackStream = ResponseStream<PreviewRollbackResponse>;
 
-    async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
+    async fn preview_rollback(
+        &self,
+        request: Request<PreviewRollbackRequest>,
+    ) -> RpcResult<Self::PreviewRollbackStream> {
         let client = self.client_of(&request)?;
-        let DiffRequest { point, prefix, count_only } = request.into_inner();
+        let PreviewRollbackRequest { point, prefix, count_only } = request.into_inner();
         let request =
             raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let budget = self.budget_for(&client);

@@ -172,7 +172,7 @@ pub fn rollback<R: RollbackService>(rollback: &Arc<R>) -> Vec<Route> {
         ("raftkv/rollback/point/remove", one_response!(rollback.remove_point)),
         ("raftkv/rollback/schedule/set", one_response!(rollback.set_schedule)),
         ("raftkv/rollback/schedule/remove", one_response!(rollback.remove_schedule)),
-        ("raftkv/rollback/diff", response_stream!(rollback.diff)),
+        ("raftkv/rollback/preview", response_stream!(rollback.preview_rollback)),
         ("raftkv/rollback/to", one_response!(rollback.roll_back)),
     ]
 }
@@ -190,9 +190,6 @@ pub fn history<H: HistoryService>(history: &Arc<H>) -> Vec<Route> {
 /// The calls of the State service.
 pub fn state<S: StateService>(state: &Arc<S>) -> Vec<Route> {
     vec![
-        ("raftkv/state/create", one_response!(state.create_object)),
-        ("raftkv/state/update", one_response!(state.update_object)),
-        ("raftkv/state/delete", one_response!(state.delete_object)),
         ("raftkv/state/status", one_response!(state.set_object_status)),
         ("raftkv/state/get", one_response!(state.get_object)),
         ("raftkv/state/list", one_response!(state.list_objects)),
@@ -208,10 +205,7 @@ pub fn state<S: StateService>(state: &Arc<S>) -> Vec<Route> {
 pub fn tasks<T: TaskService>(tasks: &Arc<T>) -> Vec<Route> {
     vec![
         ("raftkv/task/create", one_response!(tasks.create_task)),
-        ("raftkv/task/assign", one_response!(tasks.assign_task)),
-        ("raftkv/task/desired", one_response!(tasks.set_desired)),
         ("raftkv/task/status", one_response!(tasks.set_task_status)),
-        ("raftkv/task/delete", one_response!(tasks.delete_task)),
         ("raftkv/task/get", one_response!(tasks.get_task)),
         ("raftkv/task/list", one_response!(tasks.list_tasks)),
         ("raftkv/task/watch", response_stream!(tasks.watch_tasks)),
@@ -222,7 +216,7 @@ pub fn tasks<T: TaskService>(tasks: &Arc<T>) -> Vec<Route> {
         ("raftkv/node/update", one_response!(tasks.update_node)),
         ("raftkv/node/down", one_response!(tasks.set_node_down)),
         ("raftkv/node/delete", one_response!(tasks.delete_node)),
-        ("raftkv/node/remove", one_response!(tasks.remove_node)),
+        ("raftkv/node/revoke", one_response!(tasks.revoke_node)),
         ("raftkv/token/create", one_response!(tasks.create_join_token)),
     ]
 }

@@ -9,7 +9,8 @@ use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
 };
 use raft_kv::serving::limits::{
-    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_PAGE_BYTES,
+    MAX_KEYS_PER_LIST_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE, RESERVED_CHANGE_BYTES,
+    RESERVED_PAGE_BYTES,
 };
 use raft_kv::{Client, Error, LocalMember, Rejection, Unknown};
 use raft_kv_grpc::orchestration_messages::with_error;
@@ -19,9 +20,6 @@ use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, Reservation, ResponseBudget};
 use crate::api::response_stream::ResponseStream;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult};
-
-/// Memory that is reserved for the response to a change of tasks or objects, in bytes.
-const RESERVED_CHANGE_BYTES: usize = 1024 * 1024;
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -67,10 +65,9 @@ macro_rules! fenced {
     )*};
 }
 fenced! {
-    CreateObjectRequest UpdateObjectRequest DeleteObjectRequest SetObjectStatusRequest ApplyRequest
-    CreateTaskRequest AssignTaskRequest SetDesiredRequest SetTaskStatusRequest DeleteTaskRequest
-    TrimTasksRequest UpdateNodeRequest SetNodeDownRequest DeleteNodeRequest RaiseAlertRequest
-    EndAlertRequest AddIndexRequest RemoveIndexRequest
+    ApplyRequest SetObjectStatusRequest CreateTaskRequest SetTaskStatusRequest TrimTasksRequest
+    UpdateNodeRequest SetNodeDownRequest DeleteNodeRequest RaiseAlertRequest EndAlertRequest
+    AddIndexRequest RemoveIndexRequest
 }
 
 /// Prepares a change. After checking the caller's permission, this returns an orchestrator that

@@ -8,11 +8,9 @@ use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_service_server::StateService;
 use raft_kv_grpc::raftkv::{
     AcquireFenceRequest, AcquireFenceResponse, AddIndexRequest, AddIndexResponse, ApplyRequest,
-    ApplyResponse, CreateObjectRequest, CreateObjectResponse, DeleteObjectRequest,
-    DeleteObjectResponse, GetObjectRequest, GetObjectResponse, ListObjectsRequest,
-    ListObjectsResponse, RemoveIndexRequest, RemoveIndexResponse, SetObjectStatusRequest,
-    SetObjectStatusResponse, UpdateObjectRequest, UpdateObjectResponse, WatchObjectsRequest,
-    WatchObjectsResponse,
+    ApplyResponse, GetObjectRequest, GetObjectResponse, ListObjectsRequest, ListObjectsResponse,
+    RemoveIndexRequest, RemoveIndexResponse, SetObjectStatusRequest, SetObjectStatusResponse,
+    WatchObjectsRequest, WatchObjectsResponse,
 };
 use tonic::{Request, Response};
 
@@ -22,37 +20,6 @@ use crate::api::{EtcdApi, RpcResult};
 
 #[tonic::async_trait]
 impl StateService for EtcdApi {
-    async fn create_object(
-        &self,
-        request: Request<CreateObjectRequest>,
-    ) -> RpcResult<CreateObjectResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
-        let object = orchestrator.create(object).await.map_err(status)?;
-        Ok(reserved.respond(CreateObjectResponse { object: Some(messages::object(object)) }))
-    }
-
-    async fn update_object(
-        &self,
-        request: Request<UpdateObjectRequest>,
-    ) -> RpcResult<UpdateObjectResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
-        let object = orchestrator.update(object).await.map_err(status)?;
-        Ok(reserved.respond(UpdateObjectResponse { object: Some(messages::object(object)) }))
-    }
-
-    async fn delete_object(
-        &self,
-        request: Request<DeleteObjectRequest>,
-    ) -> RpcResult<DeleteObjectResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        let DeleteObjectRequest { key, version, .. } = request.into_inner();
-        let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
-        orchestrator.delete(&key, version).await.map_err(status)?;
-        Ok(reserved.respond(DeleteObjectResponse {}))
-    }
-
     async fn set_object_status(
         &self,
         request: Request<SetObjectStatusRequest>,

@@ -11,15 +11,13 @@ use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::task_service_server::TaskService;
 use raft_kv_grpc::raftkv::{
-    AssignTaskRequest, AssignTaskResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
-    CreateTaskRequest, CreateTaskResponse, DeleteNodeRequest, DeleteNodeResponse,
-    DeleteTaskRequest, DeleteTaskResponse, GetNodeRequest, GetNodeResponse, GetTaskRequest,
+    CreateJoinTokenRequest, CreateJoinTokenResponse, CreateTaskRequest, CreateTaskResponse,
+    DeleteNodeRequest, DeleteNodeResponse, GetNodeRequest, GetNodeResponse, GetTaskRequest,
     GetTaskResponse, JoinTokenKind, ListNodesRequest, ListNodesResponse, ListTasksRequest,
-    ListTasksResponse, RemoveNodeRequest, RemoveNodeResponse, SetDesiredRequest,
-    SetDesiredResponse, SetNodeDownRequest, SetNodeDownResponse, SetTaskStatusRequest,
-    SetTaskStatusResponse, TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest,
-    UpdateNodeResponse, WatchNodesRequest, WatchNodesResponse, WatchTasksRequest,
-    WatchTasksResponse,
+    ListTasksResponse, RevokeNodeRequest, RevokeNodeResponse, SetNodeDownRequest,
+    SetNodeDownResponse, SetTaskStatusRequest, SetTaskStatusResponse, TrimTasksRequest,
+    TrimTasksResponse, UpdateNodeRequest, UpdateNodeResponse, WatchNodesRequest,
+    WatchNodesResponse, WatchTasksRequest, WatchTasksResponse,
 };
 use tonic::{Request, Response};
 
@@ -60,28 +58,6 @@ impl TaskService for EtcdApi {
         }
     }
 
-    async fn assign_task(
-        &self,
-        request: Request<AssignTaskRequest>,
-    ) -> RpcResult<AssignTaskResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        let AssignTaskRequest { id, node, .. } = request.into_inner();
-        let node = messages::to_node(&node).map_err(rejected)?;
-        let task = orchestrator.assign(&id, node).await.map_err(status)?;
-        Ok(reserved.respond(AssignTaskResponse { task: Some(messages::task(task)) }))
-    }
-
-    async fn set_desired(
-        &self,
-        request: Request<SetDesiredRequest>,
-    ) -> RpcResult<SetDesiredResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        let SetDesiredRequest { id, desired, .. } = request.into_inner();
-        let desired = messages::to_state(desired).map_err(rejected)?;
-        let task = orchestrator.set_desired(&id, desired).await.map_err(status)?;
-        Ok(reserved.respond(SetDesiredResponse { task: Some(messages::task(task)) }))
-    }
-
     async fn set_task_status(
         &self,
         request: Request<SetTaskStatusRequest>,
@@ -91,15 +67,6 @@ impl TaskService for EtcdApi {
         let new_status = messages::to_status(new_status).map_err(rejected)?;
         orchestrator.set_task_status(&id, new_status).await.map_err(status)?;
         Ok(reserved.respond(SetTaskStatusResponse {}))
-    }
-
-    async fn delete_task(
-        &self,
-        request: Request<DeleteTaskRequest>,
-    ) -> RpcResult<DeleteTaskResponse> {
-        let (orchestrator, reserved) = service::changing(self, &request).await?;
-        orchestrator.delete_task(&request.into_inner().id).await.map_err(status)?;
-        Ok(reserved.respond(DeleteTaskResponse {}))
     }
 
     async fn get_task(&self, request: Request<GetTaskRequest>) -> RpcResult<GetTaskResponse> {
@@ -247,13 +214,13 @@ impl TaskService for EtcdApi {
         Ok(Response::new(CreateJoinTokenResponse { id, token }))
     }
 
-    async fn remove_node(
+    async fn revoke_node(
         &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> RpcResult<RemoveNodeResponse> {
+        request: Request<RevokeNodeRequest>,
+    ) -> RpcResult<RevokeNodeResponse> {
         let caller = self.client_of(&request)?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         caller.remove_node(id).await.map_err(status)?;
-        Ok(Response::new(RemoveNodeResponse {}))
+        Ok(Response::new(RevokeNodeResponse {}))
     }
 }

@@ -17,7 +17,6 @@ use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::advice::Advice;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     Attribution, RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum,

@@ -48,7 +48,7 @@ impl Client {
     pub(crate) async fn trust(
         &self,
         call: CaRequest,
-    ) -> Result<Reply<raft_kv_types::CaResponse>, Error> {
+    ) -> Result<super::reply::Reply<raft_kv_types::CaResponse>, Error> {
         self.send(call::Trust(call)).await
     }
 

@@ -67,6 +67,12 @@ impl LocalMember {
         Self { client: Client::new(ClientBackend::Local(here.clone())), here }
     }
 
+    /// Returns this member for a request that was received from `origin`.
+    pub(crate) fn with_origin(mut self, origin: RequestOrigin) -> Self {
+        self.client.origin = origin;
+        self
+    }
+
     /// Returns a client for ordinary requests that acts for the same caller.
     pub fn client(&self) -> Client {
         self.client.clone()

@@ -271,8 +271,10 @@ impl Service {
                 open_secret(ca, access, origin, &id, sealed.bytes, timeout).await
             }
 
-            // Streams, and requests without a certificate: see `server.rs`.
-            Backup { .. } | Watch { .. } | FindCluster { .. } => Err(needs_connection()),
+            // These need the connection or a client; see `listener.rs`.
+            Backup { .. } | Watch { .. } | FindCluster { .. } | Orchestrate(_) => {
+                Err(needs_connection())
+            }
             Join(_) | Rejoin { .. } | RejoinWithToken { .. } | Enroll(_) | Readmit(_) => {
                 Err(needs_connection())
             }

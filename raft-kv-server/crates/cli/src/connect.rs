@@ -17,7 +17,6 @@ use raft_kv::serving::{CERT_FILES, NodeConfigExt, certificate_validity, is_renew
 use raft_kv::{Client, Credentials, Error, NodeId, NotDone, Reply};
 use raft_kv_grpc::endpoints::manager_channel;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 
 use crate::args::{ConnectArgs, DATA_DIR_VARIABLE, parse_endpoints};
@@ -199,30 +198,6 @@ fn warn_before_expiry(credentials: &Credentials) {
             relative_time(until, SystemTime::now())
         );
     }
-}
-
-/// A gRPC channel whose calls have a timeout.
-pub type TimedChannel = InterceptedService<Channel, CallTimeout>;
-
-/// The timeout of each call.
-pub struct CallTimeout(Duration);
-
-impl Interceptor for CallTimeout {
-    fn call(&mut self, mut request: tonic::Request<()>) -> tonic::Result<tonic::Request<()>> {
-        request.set_timeout(self.0);
-        Ok(request)
-    }
-}
-
-/// A gRPC channel to the members of the cluster, with the certificate and the timeout of `client`.
-pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<TimedChannel, Failure> {
-    let Reply { header, body: mut members } = client.members().await?;
-    // Prefer the member that has just responded, because it has a leader. Another member may be
-    // partitioned.
-    members.sort_by_key(|member| member.record.id != header.member);
-
-    let channel = channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))?;
-    Ok(InterceptedService::new(channel, CallTimeout(client.timeout().min(MAX_TIMEOUT))))
 }
 
 /// An HTTP/2 channel to one of these URLs of members. Empty ones are ignored.

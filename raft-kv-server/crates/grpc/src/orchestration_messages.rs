@@ -291,26 +291,7 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
 pub fn to_change(change: raftkv::Change) -> Read<Change> {
-    let change = needed(change.change, "change")?;
-    let fence = match &change {
-        change::Change::Delete(delete) => delete.fence,
-        change::Change::CreateTask(create) => create.fence,
-        change::Change::Assign(assign) => assign.fence,
-        change::Change::SetDesired(set) => set.fence,
-        change::Change::Create(_)
-        | change::Change::Update(_)
-        | change::Change::DeleteTask(_)
-        | change::Change::Adopt(_) => 0,
-    };
-
-    if fence != 0 {
-        return Err(Rejection::invalid(
-            "fence",
-            "it cannot be set on a single change in a batch; set it on the whole batch",
-        ));
-    }
-
-    Ok(match change {
+    Ok(match needed(change.change, "change")? {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
         change::Change::Update(object) => Change::Update(to_object(Some(object))?),
         change::Change::Delete(delete) => {
@@ -329,6 +310,12 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
         change::Change::DeleteTask(id) => Change::DeleteTask(id),
         change::Change::Adopt(task) => Change::Adopt(to_task(Some(task))?),
     })
+}
+
+/// A request that applies a single change, without a fence.
+pub fn apply_one(change: change::Change) -> raftkv::ApplyRequest {
+    let changes = vec![raftkv::Change { change: Some(change) }];
+    raftkv::ApplyRequest { changes, ..Default::default() }
 }
 
 /// The result of a change as a message.

@@ -27,8 +27,8 @@ async fn point_is_created_compared_and_restored() {
     one.node.client().put("a", "2").await.unwrap();
     one.node.client().put("b", "2").await.unwrap();
 
-    let request = DiffRequest { point: "p".into(), ..Default::default() };
-    let mut parts = service.diff(Request::new(request)).await.unwrap().into_inner();
+    let request = PreviewRollbackRequest { point: "p".into(), ..Default::default() };
+    let mut parts = service.preview_rollback(Request::new(request)).await.unwrap().into_inner();
     let (mut keys, mut counts) = (Vec::new(), (0, 0, 0));
     while let Some(part) = parts.next().await.map(Result::unwrap) {
         assert_eq!(part.from, 2);
@@ -76,8 +76,8 @@ async fn invalid_requests_create_nothing() {
         RollBackRequest { point: "never".into(), prefix: Default::default(), keep_secrets: false };
     let unknown = rejection(service.roll_back(Request::new(unknown)).await);
     assert!(unknown.1.contains("never"), "{unknown:?}");
-    let request = DiffRequest { point: "never".into(), ..Default::default() };
-    let mut parts = service.diff(Request::new(request)).await.unwrap().into_inner();
+    let request = PreviewRollbackRequest { point: "never".into(), ..Default::default() };
+    let mut parts = service.preview_rollback(Request::new(request)).await.unwrap().into_inner();
     assert!(parts.next().await.unwrap().unwrap_err().message().contains("never"));
     let list = service.list_points(Request::new(ListPointsRequest {})).await.unwrap().into_inner();
     assert_eq!(list.points.len(), 0);

@@ -7,7 +7,7 @@ pub(crate) mod responses;
 #[cfg(any(test, feature = "samples"))]
 pub mod sample_requests;
 
-pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
+pub use requests::{Call, JoinRequest, OperatorChange, Request, WaitingMember, call};
 pub use responses::{
     ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, KeyedContent,
     Response, ServiceResult,
@@ -127,7 +127,7 @@ mod tests {
         let unused = [12, 24, 33, 34, 41, 43, 44, 45];
         let mut all = tags(0, &requests);
         all.sort_unstable();
-        assert_eq!(all, Vec::from_iter((1..=55).filter(|tag| !unused.contains(tag))));
+        assert_eq!(all, Vec::from_iter((1..=56).filter(|tag| !unused.contains(tag))));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         let mut trust = tags(1, &requests);
         trust.sort_unstable();

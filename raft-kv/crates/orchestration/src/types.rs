@@ -69,6 +69,9 @@ pub struct Object {
     /// Time of the last change.
     pub updated: SystemTime,
 }
+wire_struct!(Object {
+    key, name, labels, refs, spec, unreadable, status, version, created as millis, updated as millis
+});
 
 /// Hides the spec of a secret.
 impl std::fmt::Debug for Object {
@@ -332,6 +335,10 @@ pub struct Task {
     /// Time of the last change by a manager.
     pub updated: SystemTime,
 }
+wire_struct!(Task {
+    id, service, slot, node, labels, refs, spec, desired, status, version, created as millis,
+    updated as millis
+});
 
 setters!(Task {
     id: impl Into<String>,

@@ -6,9 +6,10 @@ use std::time::Duration;
 use raft_kv::orchestration::{Availability, Object, ObjectKey, Orchestrator, SystemClock};
 use raft_kv::{Client, Role};
 use raft_kv_grpc::orchestration_messages as messages;
+use raft_kv_grpc::raftkv::UpdateNodeRequest;
+use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
-use raft_kv_grpc::raftkv::{CreateObjectRequest, UpdateNodeRequest, UpdateObjectRequest};
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_worker::{Agent, Config, TaskState};
 use test_kit::{LIMIT, Process, free_addr, run, wait_for};
@@ -86,11 +87,8 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let mut agent =
         Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
     let orchestrator = Orchestrator::new(client, SystemClock);
-    let object = Some(messages::object(Object::new(key.clone(), "web", spec("web:1"))));
-    StateServiceClient::new(grpc)
-        .create_object(CreateObjectRequest { object, ..Default::default() })
-        .await
-        .unwrap();
+    let object = messages::object(Object::new(key.clone(), "web", spec("web:1")));
+    StateServiceClient::new(grpc).apply(messages::apply_one(Change::Create(object))).await.unwrap();
     let is_deployed = async {
         while orchestrator.object(&key).await.unwrap().unwrap().status != "web:1" {
             tokio::time::sleep(PAUSE).await;
@@ -106,9 +104,9 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let orchestrator = Orchestrator::new(client, SystemClock);
     let before = agent.tasks().clone();
     let service = orchestrator.object(&key).await.unwrap().unwrap();
-    let object = Some(messages::object(Object { spec: spec("broken").into(), ..service }));
+    let object = messages::object(Object { spec: spec("broken").into(), ..service });
     StateServiceClient::new(grpc.clone())
-        .update_object(UpdateObjectRequest { object, ..Default::default() })
+        .apply(messages::apply_one(Change::Update(object)))
         .await
         .unwrap();
     work_until(&mut agent, "broken", 1).await;

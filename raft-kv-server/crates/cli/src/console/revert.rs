@@ -7,11 +7,12 @@ use maud::{Markup, html};
 use raft_kv::KeyRange;
 use raft_kv::history::{DiffRequest, Moment};
 use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, SystemClock};
+use raft_kv::serving::{OperatorChange, orchestrate};
 
 use super::changes::parts;
 use super::context::{Console, Fields, Shared};
 use super::html::{TASKS, hidden, link, text};
-use crate::commands::orchestration::{rolled_back, update_object};
+use crate::commands::orchestration::rolled_back;
 use crate::failure::Failure;
 
 /// Returns the object as it would be after the revert, but with its current version.
@@ -48,7 +49,7 @@ pub async fn revert(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
     let result = async {
         let object = Object { version: form.revision("seen")?, ..reverted(&console, &form).await? };
-        update_object(&console.connect, &console.client, object).await?;
+        orchestrate(&console.client, OperatorChange::UpdateObject(object.into())).await?;
         Ok(link("service", &[("id", form.text("id"))]))
     };
     console.next_page(TASKS, result.await)

@@ -197,8 +197,10 @@ async fn users_roles_and_logins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
+    use raft_kv_grpc::orchestration_messages::apply_one;
+    use raft_kv_grpc::raftkv::change::Change::Create;
     use raft_kv_grpc::raftkv::state_service_server::StateService;
-    use raft_kv_grpc::raftkv::{CreateObjectRequest, StateObject, StateRef, WatchObjectsRequest};
+    use raft_kv_grpc::raftkv::{StateObject, StateRef, WatchObjectsRequest};
 
     let temp_dir = tempfile::tempdir().unwrap();
     let node = member(temp_dir.path()).await;
@@ -217,10 +219,8 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
     let root = login("root").await;
     let create = async |id: &str| {
         let key = Some(StateRef { kind: "service".into(), id: id.into() });
-        let object = Some(StateObject { key, name: id.into(), ..Default::default() });
-        etcd.create_object(with_token(&root, CreateObjectRequest { object, ..Default::default() }))
-            .await
-            .unwrap();
+        let object = StateObject { key, name: id.into(), ..Default::default() };
+        etcd.apply(with_token(&root, apply_one(Create(object)))).await.unwrap();
     };
     let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
     let mut steps =

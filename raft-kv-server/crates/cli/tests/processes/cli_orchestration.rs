@@ -16,7 +16,9 @@ use crate::process::{Member, block_on, cluster_of, one_member, raft_kv, wait_for
 #[test]
 #[ignore = "slow"]
 fn objects_are_created_listed_changed_and_removed() {
-    let (temp_dir, member) = one_member();
+    // The command line does not need the gRPC port.
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::init_with(&temp_dir.path().join("one"), &["--etcd-addr", "off"]);
     let spec = temp_dir.path().join("web.yaml");
     std::fs::write(&spec, "image: web:1\n").unwrap();
     let spec = spec.to_str().unwrap();

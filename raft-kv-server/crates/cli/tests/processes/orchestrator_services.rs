@@ -6,17 +6,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_grpc::orchestration_messages::apply_one;
 use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
-use raft_kv_grpc::raftkv::change::Change::{Create, CreateTask};
+use raft_kv_grpc::raftkv::change::Change::{
+    Assign, Create, CreateTask, Delete, DeleteTask, SetDesired, Update,
+};
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{
-    AlertCause, ApplyRequest, AssignTaskRequest, Change, CreateObjectRequest, CreateTaskRequest,
-    DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
-    ListAlertsRequest, ListObjectsRequest, ListTasksRequest, RaiseAlertRequest, SetDesiredRequest,
-    SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord,
-    TaskStatus, TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest,
+    AlertCause, ApplyRequest, Change, CreateTaskRequest, DesiredState, EndAlertRequest,
+    GetObjectRequest, GetTaskRequest, ListAlertsRequest, ListObjectsRequest, ListTasksRequest,
+    NewTask, ObjectDeletion, RaiseAlertRequest, SetObjectStatusRequest, SetTaskStatusRequest,
+    StateLabel, StateObject, StateRef, TaskAssignment, TaskRecord, TaskStatus, TrimTasksRequest,
+    WatchObjectsRequest, WatchTasksRequest, change, changed,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -63,6 +66,14 @@ fn key(id: &str) -> StateRef {
     StateRef { kind: "service".into(), id: id.into() }
 }
 
+/// Applies a change that must succeed, and returns the object after it.
+async fn stored(state: &mut StateServiceClient<Channel>, change: change::Change) -> StateObject {
+    match state.apply(apply_one(change)).await.unwrap().into_inner().changed.remove(0).changed {
+        Some(changed::Changed::Object(object)) => object,
+        other => panic!("{other:?}"),
+    }
+}
+
 fn assert_code<T: std::fmt::Debug>(response: Result<T, Status>, expect: Code, part: &str) {
     let error = response.expect_err(part);
     assert_eq!(error.code(), expect, "{error}");
@@ -75,30 +86,19 @@ fn objects_have_versions_and_atomic_batches() {
     run(async {
         let mut state =
             StateServiceClient::new(administrator(&member, temp_dir.path()).channel(&[&member]));
-        let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
-        let created = state
-            .create_object(create(object("1", "web")))
-            .await
-            .unwrap()
-            .into_inner()
-            .object
-            .unwrap();
+        let create = |object| apply_one(Create(object));
+        let created = stored(&mut state, Create(object("1", "web"))).await;
         assert!(created.version > 0 && created.created > 0, "{created:?}");
-        assert_code(
-            state.create_object(create(object("1", "other"))).await,
-            Code::AlreadyExists,
-            "exists",
-        );
-        assert_code(
-            state.create_object(create(object("2", "web"))).await,
-            Code::AlreadyExists,
-            "web",
-        );
-        let update = |object| UpdateObjectRequest { object: Some(object), ..Default::default() };
+        assert_code(state.apply(create(object("1", "other"))).await, Code::AlreadyExists, "exists");
+        assert_code(state.apply(create(object("2", "web"))).await, Code::AlreadyExists, "web");
         let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..created.clone() };
-        let newer = state.update_object(update(newer)).await.unwrap().into_inner().object.unwrap();
+        let newer = stored(&mut state, Update(newer)).await;
         assert!(newer.version > created.version);
-        assert_code(state.update_object(update(created.clone())).await, Code::Aborted, "changed");
+        assert_code(
+            state.apply(apply_one(Update(created.clone()))).await,
+            Code::Aborted,
+            "changed",
+        );
         let status = SetObjectStatusRequest {
             key: Some(key("1")),
             status: "fine".into(),
@@ -128,29 +128,26 @@ fn objects_have_versions_and_atomic_batches() {
         let by_id =
             GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
         assert_code(state.get_object(by_id.clone()).await, Code::NotFound, "service 3");
-        let whole = state.apply(batch(CreateTask(create_task("", 1)))).await.unwrap().into_inner();
+        let task = NewTask { task: create_task("", 1).task, history: None };
+        let whole = state.apply(batch(CreateTask(task))).await.unwrap().into_inner();
         assert_eq!(whole.changed.len(), 2);
-        let stored = state.get_object(by_id).await.unwrap().into_inner().object.unwrap();
-        assert_eq!(stored.version, whole.revision);
+        let found = state.get_object(by_id).await.unwrap().into_inner().object.unwrap();
+        assert_eq!(found.version, whole.revision);
 
         // All pages show the same revision, regardless of writes in between.
         let label = Some(StateLabel { name: "tier".into(), value: "front".into() });
         let list =
             ListObjectsRequest { kind: "service".into(), label, limit: 1, ..Default::default() };
         let first = state.list_objects(list.clone()).await.unwrap().into_inner();
-        state.create_object(create(object("0", "early"))).await.unwrap();
+        state.apply(create(object("0", "early"))).await.unwrap();
         let rest = ListObjectsRequest { after: first.next.clone(), limit: 10, ..list };
         let second = state.list_objects(rest).await.unwrap().into_inner();
         assert_eq!(first.objects.len(), 1);
         assert_eq!(second.objects.len(), 1);
         assert_eq!(first.revision, second.revision);
-        let gone = DeleteObjectRequest {
-            key: Some(key("1")),
-            version: created.version,
-            ..Default::default()
-        };
-        assert_code(state.delete_object(gone.clone()).await, Code::Aborted, "changed");
-        state.delete_object(DeleteObjectRequest { version: newer.version, ..gone }).await.unwrap();
+        let delete = |version| apply_one(Delete(ObjectDeletion { key: Some(key("1")), version }));
+        assert_code(state.apply(delete(created.version)).await, Code::Aborted, "changed");
+        state.apply(delete(newer.version)).await.unwrap();
     });
 }
 
@@ -165,20 +162,16 @@ fn tasks_follow_their_rules_over_grpc() {
         let created =
             tasks.create_task(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(created.id.len(), 25);
-        let assign = |node: &str| AssignTaskRequest {
-            id: created.id.clone(),
-            node: node.into(),
-            ..Default::default()
+        let assign = |node: &str| {
+            apply_one(Assign(TaskAssignment { id: created.id.clone(), node: node.into() }))
         };
-        assert_code(
-            tasks.assign_task(assign("no node")).await,
-            Code::InvalidArgument,
-            "hexadecimal",
-        );
-        let placed = tasks.assign_task(assign("7")).await.unwrap().into_inner().task.unwrap();
+        assert_code(state.apply(assign("no node")).await, Code::InvalidArgument, "hexadecimal");
+        state.apply(assign("7")).await.unwrap();
+        let get = GetTaskRequest { id: created.id.clone() };
+        let placed = tasks.get_task(get).await.unwrap().into_inner().task.unwrap();
         assert_eq!(placed.node.as_str(), "0000000000000007");
         assert_eq!(placed.status.unwrap().state, 192);
-        assert_code(tasks.assign_task(assign("8")).await, Code::FailedPrecondition, "node");
+        assert_code(state.apply(assign("8")).await, Code::FailedPrecondition, "node");
         // After the assignment, only the node may change the task's status.
         let say = |state| SetTaskStatusRequest {
             id: created.id.clone(),
@@ -187,13 +180,10 @@ fn tasks_follow_their_rules_over_grpc() {
         };
         assert_code(tasks.set_task_status(say(512)).await, Code::FailedPrecondition, "");
         assert_code(tasks.set_task_status(say(513)).await, Code::InvalidArgument, "unknown state");
-        let desired = |number| SetDesiredRequest {
-            id: created.id.clone(),
-            desired: number,
-            ..Default::default()
-        };
-        tasks.set_desired(desired(640)).await.unwrap();
-        assert_code(tasks.set_desired(desired(512)).await, Code::FailedPrecondition, "");
+        let desired =
+            |desired| apply_one(SetDesired(DesiredState { id: created.id.clone(), desired }));
+        state.apply(desired(640)).await.unwrap();
+        assert_code(state.apply(desired(512)).await, Code::FailedPrecondition, "");
         let of = |by| ListTasksRequest { by: Some(by), ..Default::default() };
         for by in [By::Node("7".into()), By::Service("web".into()), By::Desired(640)] {
             let tasks = tasks.list_tasks(of(by)).await.unwrap().into_inner().tasks;
@@ -205,12 +195,7 @@ fn tasks_follow_their_rules_over_grpc() {
 
         // After a leader with a higher term has acquired the fence, writes with a lower fence are
         // rejected.
-        let fenced = |fence| SetDesiredRequest {
-            id: created.id.clone(),
-            desired: 800,
-            fence,
-            ..Default::default()
-        };
+        let fenced = |fence| ApplyRequest { fence, ..desired(800) };
         state
             .acquire_fence(raft_kv_grpc::raftkv::AcquireFenceRequest {
                 name: String::new(),
@@ -219,8 +204,8 @@ fn tasks_follow_their_rules_over_grpc() {
             .await
             .unwrap();
         tasks.create_task(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
-        assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
-        tasks.set_desired(fenced(5)).await.unwrap();
+        assert_code(state.apply(fenced(4)).await, Code::Aborted, "term 4");
+        state.apply(fenced(5)).await.unwrap();
         let trim =
             TrimTasksRequest { service: "web".into(), slot: 1, fence: 5, ..Default::default() };
         assert_eq!(
@@ -228,10 +213,7 @@ fn tasks_follow_their_rules_over_grpc() {
             0,
             "it has not ended"
         );
-        tasks
-            .delete_task(DeleteTaskRequest { id: created.id.clone(), ..Default::default() })
-            .await
-            .unwrap();
+        state.apply(apply_one(DeleteTask(created.id.clone()))).await.unwrap();
         assert_code(
             tasks.get_task(GetTaskRequest { id: created.id.clone() }).await,
             Code::NotFound,
@@ -342,8 +324,8 @@ fn watches_are_complete_after_leader_death() {
                 .await;
             expect.insert(id.clone(), 512);
             if number % 3 == 0 {
-                let gone = DeleteTaskRequest { id: id.clone(), ..Default::default() };
-                repeat(Code::NotFound, async || tasks.delete_task(gone.clone()).await).await;
+                let gone = apply_one(DeleteTask(id.clone()));
+                repeat(Code::NotFound, async || state.apply(gone.clone()).await).await;
                 expect.remove(&id);
             }
         }
@@ -364,18 +346,13 @@ fn watches_are_complete_after_leader_death() {
         let empty = steps.message().await.unwrap().unwrap();
         assert!(empty.objects.is_empty() && !empty.more && empty.revision > 0);
 
-        let create = CreateObjectRequest { object: Some(object("1", "web")), ..Default::default() };
-        let created = state.create_object(create).await.unwrap().into_inner().object.unwrap();
+        let created = stored(&mut state, Create(object("1", "web"))).await;
         let step = steps.message().await.unwrap().unwrap();
         assert_eq!(step.revision, created.version);
         assert_eq!(step.objects[0].version, created.version);
 
-        let gone = DeleteObjectRequest {
-            key: Some(key("1")),
-            version: created.version,
-            ..Default::default()
-        };
-        state.delete_object(gone).await.unwrap();
+        let gone = ObjectDeletion { key: Some(key("1")), version: created.version };
+        state.apply(apply_one(Delete(gone))).await.unwrap();
         assert_eq!(steps.message().await.unwrap().unwrap().removed, [key("1")]);
     });
 }

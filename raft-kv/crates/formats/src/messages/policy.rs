@@ -231,6 +231,7 @@ mod tests {
         ("ExchangeAlerts", Allowed::Members),
         ("AskLeader", Allowed::Users),
         // Their handlers check the permission.
+        ("Orchestrate", Allowed::All),
         ("SealSecret", Allowed::All),
         ("OpenSecret", Allowed::All),
     ];

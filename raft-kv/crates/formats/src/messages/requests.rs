@@ -6,17 +6,19 @@
 //! it is audited, in the audit log.
 
 use bytes::Bytes;
+use raft_kv_orchestration::{Availability, Changed, Labels, Object, ObjectKey, TaskState};
 use raft_kv_store::CommandResponse;
 use raft_kv_store::auth::AccessRequest::{
     self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open,
 };
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, BackupReport,
-    CaRequest, CaResponse, DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest,
-    HistoryUsage, IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind,
-    MemberRecord, NodeId, PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest,
-    Retention, Revision, Role, SecretBytes, SecretString, StateHash, TreePage, TreeRequest, Txn,
-    TxnResponse, UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
+    AlarmKind, AlarmRequest, Alert, AlertKind, AuthChange, AuthQuery, AuthQueryResponse,
+    BackupReport, CaRequest, CaResponse, DiffPage, DiffRequest, EnrollRequest, HistoryPage,
+    HistoryRequest, HistoryUsage, IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member,
+    MemberKind, MemberRecord, NodeId, PointList, QuotaRequest, RangeRequest, RangeResponse,
+    ReadmitRequest, Retention, Revision, Role, SecretBytes, SecretString, StateHash, TreePage,
+    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest,
+    wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -233,6 +235,9 @@ requests! {
         write(Admin, UpToDate).current_certificate();
     /// Removes the fence with this key.
     51 => ResetFence(key: Bytes) -> () = write(Admin, UpToDate);
+    /// Changes a task, an object, a worker or an alert. The response is the object or the task
+    /// afterwards, if the change concerns one. The handler checks that the caller may orchestrate.
+    56 => Orchestrate(change: OperatorChange) -> Option<Box<Changed>> = write(Open, Current).served_by(Connection);
     /// Reports a backup. An archiver does so every few seconds, which is too often for the audit log.
     53 => RecordBackup(report: BackupReport) -> () = match report {
         BackupReport::ArchiverRetired => repeatable_write(Admin, Current),
@@ -285,6 +290,29 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         CaRequest::Watch => read(Open, Current).served_by(Connection),
     }
 }
+
+/// A change that an operator makes to the tasks and the state of an orchestrator. Each variant
+/// corresponds to a method of [`Orchestrator`](raft_kv_orchestration::Orchestrator) or of its alerts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "the methods explain the fields")]
+pub enum OperatorChange {
+    CreateObject(Box<Object>),
+    UpdateObject(Box<Object>),
+    DeleteObject { key: ObjectKey, version: Revision },
+    AssignTask { id: String, worker: NodeId },
+    SetDesired { id: String, desired: TaskState },
+    DeleteTask(String),
+    UpdateWorker { id: NodeId, version: Revision, availability: Availability, labels: Labels },
+    DeclareWorkerDown(NodeId),
+    DeleteWorker(NodeId),
+    EndAlert { kind: AlertKind, subject: String },
+}
+wire_enum!(OperatorChange {
+    1 => CreateObject(object), 2 => UpdateObject(object), 3 => DeleteObject { key, version },
+    4 => AssignTask { id, worker }, 5 => SetDesired { id, desired }, 6 => DeleteTask(id),
+    7 => UpdateWorker { id, version, availability, labels }, 8 => DeclareWorkerDown(id),
+    9 => DeleteWorker(id), 10 => EndAlert { kind, subject }
+});
 
 /// The request of a joining member.
 #[derive(Clone, PartialEq, Eq, Debug)]

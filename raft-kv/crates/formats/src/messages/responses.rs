@@ -93,6 +93,7 @@ responses! {
     25 => NoCluster { proof: Bytes, same_endpoints: bool },
     26 => Alerts(alerts: Vec<Alert>),
     41 => LeaderReport(report: crate::info::LeaderReport),
+    42 => Orchestrated(changed: Option<Box<raft_kv_orchestration::Changed>>),
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),
     32 => UndoPreview(preview: Box<UndoPreview>),

@@ -175,6 +175,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         },
         Request::MemberAdd { addr: "127.0.0.1:9".into(), is_learner: true },
         Request::ResetFence("_rk/f/none".into()),
+        Request::Orchestrate(super::OperatorChange::DeleteTask("none".into())),
         Request::RecordBackup(raft_kv_types::BackupReport::ArchiverRetired),
     ]);
     all

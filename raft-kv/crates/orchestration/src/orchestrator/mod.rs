@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use raft_kv_types::error::Error;
 use raft_kv_types::time::whole_millis;
-use raft_kv_types::{NodeId, Revision};
+use raft_kv_types::{NodeId, Revision, wire_enum};
 
 use self::alerts::Alerts;
 use crate::controller::controller_writes::ControllerWrites;
@@ -83,6 +83,7 @@ pub enum Changed {
     /// The object or task was deleted.
     Gone,
 }
+wire_enum!(Changed { 1 => Object(object), 2 => Task(task), 3 => Gone });
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Creates the layer on top of `store`. Times and generated IDs come from `clock`.

@@ -3,18 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use raft_kv::orchestration::{Alert, AlertKind, Alerts, Clock as _, Orchestrator, SystemClock};
+use raft_kv::serving::{OperatorChange, orchestrate};
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Reply};
-use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::EndAlertRequest;
-use raft_kv_grpc::raftkv::alert_service_client::AlertServiceClient;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::names::Names;
-use super::service_error;
 use crate::args::{AlertArgs, AlertCommand};
-use crate::connect::{connect, connect_without_leader, grpc_channel};
+use crate::connect::{connect, connect_without_leader};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
@@ -81,13 +78,8 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
                 return Err(Failure::not_found(why));
             }
 
-            let channel = grpc_channel(&args.connect, &client).await?;
-            let request = EndAlertRequest {
-                cause: messages::cause(*cause).into(),
-                subject: subject.clone(),
-                ..Default::default()
-            };
-            AlertServiceClient::new(channel).end_alert(request).await.map_err(service_error)?;
+            let change = OperatorChange::EndAlert { kind: *cause, subject: subject.clone() };
+            orchestrate(&client, change).await?;
 
             output.print(
                 || Summary::AlertEnded { cause: word, subject, ended: true },

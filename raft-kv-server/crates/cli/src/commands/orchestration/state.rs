@@ -9,18 +9,15 @@ use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Clock as _, Object, ObjectBy, ObjectKey, Page, SystemClock, Unreadable,
 };
+use raft_kv::serving::{OperatorChange, orchestrate};
 use raft_kv::unix_time::to_millis;
-use raft_kv::{Client, KeyRange, Revision};
-use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
-use raft_kv_grpc::raftkv::{CreateObjectRequest, DeleteObjectRequest, UpdateObjectRequest};
+use raft_kv::{KeyRange, Revision};
 use serde::Serialize;
 
-use super::{Cluster, ClusterOrchestrator, labels_json, service_error};
-use crate::args::{ConnectArgs, ContentArgs, StateArgs, StateCommand};
+use super::{Cluster, ClusterOrchestrator, labels_json};
+use crate::args::{ContentArgs, StateArgs, StateCommand};
 use crate::bytes_arg::escape;
 use crate::commands::moment::given_revision;
-use crate::connect::grpc_channel;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
@@ -67,7 +64,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
 }
 
 async fn list_objects(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     kind: &str,
     label: Option<&(String, String)>,
     output: &mut Output,
@@ -88,7 +85,7 @@ async fn list_objects(
 }
 
 async fn create_object(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     key: ObjectKey,
     name: &str,
     content: &ContentArgs,
@@ -98,16 +95,13 @@ async fn create_object(
     let mut object = Object::new(key, name, spec);
     object.labels.clone_from(&content.label);
 
-    let request =
-        CreateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-    let response =
-        cluster.state_service().await?.create_object(request).await.map_err(service_error)?;
-    print_object(response.into_inner().object, "created", output)
+    let created = cluster.change_object(OperatorChange::CreateObject(object.into())).await?;
+    print_object(&created, "created", output)
 }
 
 /// Writes `object` with the parts of `content` that were given.
 async fn update_content(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     mut object: Object,
     content: &ContentArgs,
     output: &mut Output,
@@ -117,13 +111,13 @@ async fn update_content(
         object.labels.clone_from(&content.label);
     }
 
-    let updated = update_object(cluster.connection, &cluster.client, object).await?;
-    print_object(updated, "updated", output)
+    let updated = cluster.change_object(OperatorChange::UpdateObject(object.into())).await?;
+    print_object(&updated, "updated", output)
 }
 
 /// Restores an object as it was at the moment `to`, or else just before its last change.
 async fn roll_back_object(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     current: Object,
     to: Option<&Moment>,
     output: &mut Output,
@@ -132,37 +126,23 @@ async fn roll_back_object(
     let revision = given_revision(&cluster.client, to, key).await?.unwrap_or(current.version - 1);
     let earlier = rolled_back(&cluster.orchestrator, current, revision).await?;
 
-    let updated = update_object(cluster.connection, &cluster.client, earlier).await?;
-    print_object(updated, "rolled back", output)
+    let updated = cluster.change_object(OperatorChange::UpdateObject(earlier.into())).await?;
+    print_object(&updated, "rolled back", output)
 }
 
 async fn remove_object(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     object: &Object,
     version: Revision,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let key = Some(messages::reference(object.key.clone()));
-    let request = DeleteObjectRequest { key, version, ..Default::default() };
-    cluster.state_service().await?.delete_object(request).await.map_err(service_error)?;
+    let change = OperatorChange::DeleteObject { key: object.key.clone(), version };
+    orchestrate(&cluster.client, change).await?;
 
     output.print(
         || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
         || format!("{} {} removed\n", object.key.kind, object.name),
     )
-}
-
-/// Updates an object through a member's gRPC service, because clients cannot write objects
-/// directly.
-pub async fn update_object(
-    connect: &ConnectArgs,
-    client: &Client,
-    object: Object,
-) -> Result<Option<raft_kv_grpc::raftkv::StateObject>, Failure> {
-    let request =
-        UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-    let mut services = StateServiceClient::new(grpc_channel(connect, client).await?);
-    Ok(services.update_object(request).await.map_err(service_error)?.into_inner().object)
 }
 
 /// An object with the spec, labels and references that it had at `revision`.
@@ -230,14 +210,9 @@ fn spec_of(content: &ContentArgs) -> Result<Option<Bytes>, Failure> {
     Ok(Some(bytes.into()))
 }
 
-fn print_object(
-    object: Option<raft_kv_grpc::raftkv::StateObject>,
-    what: &str,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let object = messages::to_object(object)?;
+fn print_object(object: &Object, what: &str, output: &mut Output) -> Result<(), Failure> {
     output.print(
-        || object_json(&object),
+        || object_json(object),
         || format!("{} {} {what}, version {}\n", object.key.kind, object.name, object.version),
     )
 }

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use raft_kv::orchestration::{Page, Task, TaskBy, TaskState};
+use raft_kv::serving::{OperatorChange, orchestrate};
 use raft_kv::unix_time::to_millis;
 use raft_kv::{NodeId, Revision};
-use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::{AssignTaskRequest, DeleteTaskRequest, SetDesiredRequest};
 use serde::Serialize;
 
 use super::names::{Names, SERVICE};
 use super::state::find_object;
 use super::worker::find_worker;
-use super::{Cluster, ClusterOrchestrator, labels_json, service_error};
+use super::{Cluster, ClusterOrchestrator, labels_json};
 use crate::args::{TaskArgs, TaskCommand, TaskFilterArgs};
 use crate::failure::Failure;
 use crate::output::Output;
@@ -58,17 +57,14 @@ async fn show_task(
 }
 
 async fn set_desired(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     id: &str,
     state: TaskState,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let desired = messages::state(state);
-    let request = SetDesiredRequest { id: id.to_owned(), desired, ..Default::default() };
-    let response =
-        cluster.tasks_service().await?.set_desired(request).await.map_err(service_error)?;
+    let change = OperatorChange::SetDesired { id: id.to_owned(), desired: state };
+    let task = cluster.change_task(change).await?;
 
-    let task = messages::to_task(response.into_inner().task)?;
     output.print(
         || task_json(&task),
         || format!("desired state of task {id} set to {}\n", state.as_str()),
@@ -76,24 +72,20 @@ async fn set_desired(
 }
 
 async fn assign_task(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     id: &str,
     worker: &str,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let node = find_worker(&cluster.orchestrator, worker).await?.id;
-    let request =
-        AssignTaskRequest { id: id.to_owned(), node: node.to_string(), ..Default::default() };
-    let response =
-        cluster.tasks_service().await?.assign_task(request).await.map_err(service_error)?;
+    let change = OperatorChange::AssignTask { id: id.to_owned(), worker: node };
+    let task = cluster.change_task(change).await?;
 
-    let task = messages::to_task(response.into_inner().task)?;
     output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
 }
 
-async fn remove_task(cluster: &Cluster<'_>, id: &str, output: &mut Output) -> Result<(), Failure> {
-    let request = DeleteTaskRequest { id: id.to_owned(), ..Default::default() };
-    cluster.tasks_service().await?.delete_task(request).await.map_err(service_error)?;
+async fn remove_task(cluster: &Cluster, id: &str, output: &mut Output) -> Result<(), Failure> {
+    orchestrate(&cluster.client, OperatorChange::DeleteTask(id.to_owned())).await?;
 
     output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use raft_kv::orchestration::{Availability, Page, Worker, WorkerState};
+use raft_kv::serving::{OperatorChange, orchestrate};
 use raft_kv::unix_time::to_millis;
 use raft_kv::{NodeId, Revision};
-use raft_kv_grpc::orchestration_messages as messages;
-use raft_kv_grpc::raftkv::{DeleteNodeRequest, SetNodeDownRequest, UpdateNodeRequest};
+use raft_kv_grpc::orchestration_messages::to_node;
 use serde::Serialize;
 
-use super::{Cluster, ClusterOrchestrator, labels_json, service_error};
+use super::{Cluster, ClusterOrchestrator, labels_json};
 use crate::args::{WorkerArgs, WorkerCommand};
 use crate::failure::Failure;
 use crate::output::Output;
@@ -47,7 +47,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
 
 /// Changes a worker's availability and labels. Values that were not given stay unchanged.
 async fn update_worker(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     worker: &str,
     availability: Option<Availability>,
     labels: &[(String, String)],
@@ -59,9 +59,10 @@ async fn update_worker(
         record.labels = labels.to_vec();
     }
 
-    let request =
-        UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
-    cluster.tasks_service().await?.update_node(request).await.map_err(service_error)?;
+    let Worker { id, version, availability, .. } = record;
+    let labels = record.labels.clone();
+    let change = OperatorChange::UpdateWorker { id, version, availability, labels };
+    orchestrate(&cluster.client, change).await?;
     output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
 }
 
@@ -94,14 +95,12 @@ async fn silent_workers(
 /// Declares the workers down. It stops at the first worker that has reconnected, because the others
 /// may be about to reconnect too.
 async fn declare_down(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     mut workers: Vec<Worker>,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let mut service = cluster.tasks_service().await?;
     for worker in &mut workers {
-        let request = SetNodeDownRequest { id: worker.id.to_string(), ..Default::default() };
-        service.set_node_down(request).await.map_err(service_error)?;
+        orchestrate(&cluster.client, OperatorChange::DeclareWorkerDown(worker.id)).await?;
         *worker = cluster.orchestrator.worker(worker.id).await?.unwrap_or_else(|| worker.clone());
     }
 
@@ -115,14 +114,14 @@ async fn declare_down(
 }
 
 async fn remove_worker(
-    cluster: &Cluster<'_>,
+    cluster: &Cluster,
     worker: &str,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let id = &find_worker(&cluster.orchestrator, worker).await?.id.to_string();
-    let request = DeleteNodeRequest { id: id.clone(), ..Default::default() };
-    cluster.tasks_service().await?.delete_node(request).await.map_err(service_error)?;
+    let node = find_worker(&cluster.orchestrator, worker).await?.id;
+    orchestrate(&cluster.client, OperatorChange::DeleteWorker(node)).await?;
 
+    let id = &node.to_string();
     output.print(|| Summary::Removed { id, removed: true }, || format!("worker {worker} removed\n"))
 }
 
@@ -132,7 +131,7 @@ pub(super) async fn find_worker(
     orchestrator: &ClusterOrchestrator,
     given: &str,
 ) -> Result<Worker, Failure> {
-    if let Ok(id) = messages::to_node(given)
+    if let Ok(id) = to_node(given)
         && let Some(worker) = orchestrator.worker(id).await?
     {
         return Ok(worker);

@@ -288,9 +288,14 @@ fn inspect_log(
 /// the disk cannot read it.
 fn is_data_loss(failure: &StorageFailure) -> bool {
     let io_error = std::error::Error::source(failure).and_then(|source| source.downcast_ref());
-    // ext4 and XFS report corrupt metadata as `EUCLEAN` or `EBADMSG`.
     let errno = io_error.and_then(Errno::from_io_error);
-    failure.is_damage || matches!(errno, Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG))
+
+    // ext4 and XFS report corrupt metadata as `EBADMSG` or as `EUCLEAN`, which only Linux has.
+    #[cfg(target_os = "linux")]
+    if errno == Some(Errno::UCLEAN) {
+        return true;
+    }
+    failure.is_damage || matches!(errno, Some(Errno::IO | Errno::BADMSG))
 }
 
 /// Returns the configuration and the members as of the end of the log. Later changes to an existing

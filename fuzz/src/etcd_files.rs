@@ -91,7 +91,9 @@ fn check(file: &[u8]) {
     if import.finish().unwrap().is_ok() {
         assert_eq!(store.view(read::usage), store.view(read::recount));
         store
-            .view(|view| read::history(view, (revision, 0), revision, usize::MAX))
+            .view(|view| {
+                read::history(view, read::HistoryPosition::start_of(revision), revision, usize::MAX)
+            })
             .unwrap()
             .unwrap();
     }

@@ -151,8 +151,7 @@ impl RequestMemory {
         budget: &Arc<RequestMemoryBudget>,
         caller: Identity,
     ) -> Result<Self, Status> {
-        let is_privileged = true;
-        Self::take_as(budget, caller.node, is_privileged)
+        Self::take_as(budget, caller.node, true)
     }
 
     fn take_as(

@@ -14,8 +14,12 @@ use raft_kv_grpc::etcdserverpb as pb;
 
 use super::convert;
 
-/// Size of what can precede the keys: the prefix and the header, which has four numbers.
-const HEAD_BYTES: usize = PREFIX_BYTES + 2 + 4 * 11;
+/// The largest encoding of a number in protobuf: one byte for the field's tag, and ten for a varint.
+const NUMBER_FIELD_BYTES: usize = 1 + 10;
+/// The largest encoding of the header: one byte each for its tag and its length, and four numbers.
+const HEADER_FIELD_BYTES: usize = 2 + 4 * NUMBER_FIELD_BYTES;
+/// Size of what can precede the keys: gRPC's prefix and the header.
+const HEAD_BYTES: usize = PREFIX_BYTES + HEADER_FIELD_BYTES;
 /// Initial size of the buffer. It is enough for a key with a short value.
 const FIRST_BYTES: usize = 512;
 /// A full buffer of up to this size is quadrupled; a larger buffer is doubled.

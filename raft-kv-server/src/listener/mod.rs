@@ -208,8 +208,7 @@ impl ListenerBuilder {
         let no_socket = "the member has no socket for clients; set `Config::client_addr`, and open \
                          only one listener";
         if let Some(socket) = socket {
-            let is_tls = true;
-            sockets.insert(0, Socket::tcp(socket, is_tls)?);
+            sockets.insert(0, Socket::tcp(socket, true)?);
         }
         let addr = sockets.first().ok_or_else(|| io::Error::other(no_socket))?.addr;
 

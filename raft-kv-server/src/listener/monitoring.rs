@@ -124,8 +124,7 @@ impl MonitoringListener {
         match local_socket::listen(node.data_dir(), MONITORING_SOCKET) {
             Ok(socket) => {
                 let next = move |context: &mut Context<'_>| socket.poll_accept(context);
-                let with_tls = false;
-                tasks.serve("monitoring-socket", accept(self.pages.clone(), next, with_tls));
+                tasks.serve("monitoring-socket", accept(self.pages.clone(), next, false));
             }
             Err(error) => {
                 tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv \

@@ -79,9 +79,8 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
 /// The page of a member that does not serve requests yet.
 pub(super) fn render_starting() -> String {
     let mut registry = Registry::default();
-    let has_leader = false;
     alerts(&mut registry, &[AlertKind::NoLeader]);
-    process(&mut registry, has_leader);
+    process(&mut registry, false);
     encode(&registry)
 }
 

@@ -367,8 +367,7 @@ impl Client {
         archive.prune(plan, on_event).await;
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
-        let with_authors = true;
-        let mut watch = self.open_watch(request, with_authors).await?;
+        let mut watch = self.open_watch(request, true).await?;
 
         let every = plan.every.max(SHORTEST);
         let mut tick = interval_at(Instant::now() + every / 2, every);

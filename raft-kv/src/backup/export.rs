@@ -265,13 +265,14 @@ fn add_deletes(
 ) -> Result<(), BackupError> {
     let mut next = Some(0);
     while let Some(part) = next {
-        let (changes, rest) = read::history(view, (revision, part), revision, PAGE_BYTES)??;
-        for event in changes.into_iter().flat_map(|change| change.events) {
+        let page =
+            read::history(view, read::HistoryPosition { revision, part }, revision, PAGE_BYTES)??;
+        for event in page.changes.into_iter().flat_map(|change| change.events) {
             if event.kind == EventKind::Delete && includes(&event.kv.key) {
                 add(StateRecord::Delete { key: event.kv.key, revision })?;
             }
         }
-        next = rest;
+        next = page.next_part;
     }
     Ok(())
 }

@@ -144,8 +144,7 @@ impl Ca {
             member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
         let is_due = trusted.rotation_requested && !trusted.awaits_custom_root;
         if is_due && sealing.is_settled() && member.keyring.active() == sealing.active {
-            let is_stolen = true;
-            self.rotate(None, trusted.requested_deadline, is_stolen).await?;
+            self.rotate(None, trusted.requested_deadline, true).await?;
         }
         Ok(())
     }

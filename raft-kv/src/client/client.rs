@@ -547,8 +547,7 @@ impl Client {
     /// Returns [`Rejection::EmptyRange`] or [`Rejection::NegativeRevision`]. The [common
     /// errors](Self#errors) for reads also apply. Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
-        let with_authors = false;
-        self.open_watch(request, with_authors).await
+        self.open_watch(request, false).await
     }
 
     pub(crate) async fn open_watch(

@@ -231,8 +231,7 @@ impl Search {
         if !self.servers.contains(&caller) {
             self.servers.push(caller);
             self.obstacles.push(None);
-            let is_searching = true;
-            self.ask(self.servers.len() - 1, Duration::ZERO, is_searching);
+            self.ask(self.servers.len() - 1, Duration::ZERO, true);
         }
     }
 

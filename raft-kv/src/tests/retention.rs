@@ -119,6 +119,17 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     client.set_quota(Some(QUOTA)).await.unwrap();
     client.create_point("point", NewPoint::default()).await.unwrap();
 
+    // The history is compacted in whole revisions, so it can exceed its limit by one of them.
+    let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
+    let most_file_bytes = 2 * most_state + MIN_HISTORY_BYTES + SLACK_BYTES;
+
+    // While a backup runs, `copies` holds hard links to the member's files, which take no space.
+    let file_bytes = || -> u64 {
+        let entries =
+            std::fs::read_dir(nodes[0].data_dir()).unwrap().map(|entry| entry.unwrap().path());
+        entries.filter(|path| !path.ends_with("copies")).map(|path| bytes_below(&path)).sum()
+    };
+
     let churn = async {
         for round in 0..ROUNDS {
             let put = |job| TxnOp::Put(PutRequest::new(format!("job/{round}/{job:4000}"), ""));
@@ -127,6 +138,9 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
                 .await
                 .unwrap();
             client.delete_with(DeleteRequest::new(KeyRange::prefix("job/"))).await.unwrap();
+
+            let bytes = file_bytes();
+            assert!(bytes <= most_file_bytes, "the files take {bytes} bytes in round {round}");
         }
     };
 
@@ -139,14 +153,6 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
             .map(|pair| pair.map(|(key, value)| (key.len() + value.len()) as u64))
             .sum::<Result<u64, _>>()
     };
-
-    // The history is compacted in whole revisions, so it can exceed its limit by one of them.
-    let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
-
-    // The files are measured only after the archiver has stopped. While a backup runs, it holds
-    // hard links to the member's files, which `bytes_below` would count a second time.
-    let most_file_bytes = 2 * most_state + MIN_HISTORY_BYTES + SLACK_BYTES;
-    until("the files are small", async || bytes_below(dir.path()) <= most_file_bytes).await;
 
     let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
     until("the dead keys are removed", is_small).await;

@@ -62,8 +62,7 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
     /// Takes `amount` from the budget. Returns `None` if the caller would then hold more than was
     /// free before this call.
     pub fn try_take(self: &Arc<Self>, caller: K, amount: usize) -> Option<BudgetShare<K>> {
-        let privileged = false;
-        self.try_take_as(caller, amount, privileged)
+        self.try_take_as(caller, amount, false)
     }
 
     /// Like [`try_take`](Self::try_take), but a `privileged` caller can also use the reserved part.
@@ -158,11 +157,14 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         self.amount
     }
 
-    /// Whether the caller holds so much that it will soon be refused.
+    /// Whether the caller holds so much that it will soon be refused. A caller is refused once it
+    /// holds as much as is still free, so this is true from two thirds of that amount.
     pub fn is_running_out(&self) -> bool {
         let used = self.budget.used.lock();
         let used_by_caller = used.by_caller.get(&self.caller).copied().unwrap_or(0);
-        used_by_caller > used.free(self.budget.limit(self.privileged)) / 3 * 2
+        let free = used.free(self.budget.limit(self.privileged));
+        let two_thirds_of_free = free / 3 * 2;
+        used_by_caller > two_thirds_of_free
     }
 
     /// Changes the size of this share. Returns false and changes nothing if the caller would then

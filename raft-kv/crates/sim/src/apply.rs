@@ -288,7 +288,8 @@ fn snapshot_sent(from: NodeId, to: NodeId, ok: bool) -> ScheduledEvent {
 
 /// Reads the events of a large revision for the checks.
 fn read_events(view: &dyn StateView, revision: Revision) -> Result<RevisionEvents, StorageFailure> {
-    let (mut changes, _) = read::history(view, (revision, 0), revision, usize::MAX)?
-        .expect("the revision was just made");
+    let read::EventPage { mut changes, .. } =
+        read::history(view, read::HistoryPosition::start_of(revision), revision, usize::MAX)?
+            .expect("the revision was just made");
     Ok(changes.remove(0))
 }

@@ -84,9 +84,14 @@ impl Archiver {
             }
 
             let history = original.view(|view| {
-                read::history(view, (since.revision + 1, 0), now.revision, usize::MAX)
+                read::history(
+                    view,
+                    read::HistoryPosition::start_of(since.revision + 1),
+                    now.revision,
+                    usize::MAX,
+                )
             })?;
-            if let Ok((events, _)) = history {
+            if let Ok(read::EventPage { changes: events, .. }) = history {
                 let mut events = events.iter().peekable();
                 let mut reader = PageReader::new(since.index);
                 let changes = loop {

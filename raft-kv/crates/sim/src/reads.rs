@@ -181,7 +181,15 @@ impl Workload {
                     Ok((*id, read::lease_keys(view, *id)?.expect("a lease has few keys")))
                 })
                 .collect();
-            Ok((keys?, read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
+            Ok((
+                keys?,
+                read::history(
+                    view,
+                    read::HistoryPosition::start_of(revision + 1),
+                    revision + 1,
+                    usize::MAX,
+                )?,
+            ))
         });
         let Ok((leases, later)) = result else { return Ok(()) };
 
@@ -198,7 +206,7 @@ impl Workload {
         }
 
         match later {
-            Ok((changes, _)) if changes.is_empty() => Ok(()),
+            Ok(page) if page.changes.is_empty() => Ok(()),
             other => violation(
                 "rollbacks are atomic",
                 format!("m{host} at revision {revision} already has the history {other:?}"),

@@ -169,9 +169,12 @@ impl Bench {
     }
 
     pub fn history(&self, from: Revision) -> Result<Vec<RevisionEvents>, Rejection> {
-        let read =
-            self.view(|view| read::history(view, (from, 0), i64::MAX - 1, usize::MAX)).unwrap();
-        read.map(|(changes, _)| changes)
+        let read = self
+            .view(|view| {
+                read::history(view, read::HistoryPosition::start_of(from), i64::MAX - 1, usize::MAX)
+            })
+            .unwrap();
+        read.map(|page| page.changes)
     }
 
     pub fn hash(&self) -> u64 {

@@ -8,8 +8,8 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     BackupStatus, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage,
     HistoryRequest, Index, KeyCollector, KeyRange, KeyValue, LeaseId, Member, MemberRecord, NodeId,
-    RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash,
-    TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
+    RangeRequest, RangeResponse, Revision, RotationPhase, SnapshotMeta, StateHash, TreePage,
+    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys, loaded_bytes, loaded_keys};
@@ -32,6 +32,7 @@ pub use crate::history::retention::{
     has_too_many_revisions, history_usage, is_compaction_due, is_time_report_due,
 };
 pub use crate::history::retention_record::RetentionRecord;
+pub use crate::history::{EventPage, HistoryPosition};
 use crate::history::{key_history, undo};
 pub use crate::job::record::running_job;
 use crate::job::record::{Job, has_staged_changes};
@@ -258,8 +259,7 @@ pub fn txn_read_only(
     })
 }
 
-/// Returns the changes of the existing revisions in `from..=to_inclusive`, starting with record
-/// `part` of the revision `from`, where 0 is the first record.
+/// Returns the changes from the position `from` up to the revision `to_inclusive`.
 ///
 /// The result contains roughly `max_bytes` of keys and values, but at least one revision if there
 /// is any. If the first revision alone is larger, it is returned in parts of one or more records,
@@ -267,14 +267,14 @@ pub fn txn_read_only(
 /// and events at the compacted revision have no `prev`.
 pub fn history(
     view: &dyn StateView,
-    (from, part): (Revision, u32),
+    from: HistoryPosition,
     to_inclusive: Revision,
     max_bytes: usize,
-) -> StateResult<(Vec<RevisionEvents>, Option<u32>)> {
+) -> StateResult<EventPage> {
     with_rejection(|| {
         // Exclude the revision that a job is staging.
         let to = to_inclusive.min(current_revision(view)?);
-        history::history(view, compacted(view)?, (from, part), to, max_bytes)
+        history::history(view, compacted(view)?, from, to, max_bytes)
     })
 }
 

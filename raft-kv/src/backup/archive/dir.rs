@@ -474,8 +474,7 @@ impl ArchiveDir {
 /// Creates a file under a temporary name. Errors are reported as storage errors, so that they are
 /// retried.
 pub(crate) fn create_partial_file(dir: &Location, name: &str) -> Result<PartialFile, BackupError> {
-    let may_overwrite = true;
-    PartialFile::create(dir.join(name), may_overwrite).map_err(|error| match error {
+    PartialFile::create(dir.join(name), true).map_err(|error| match error {
         BackupError::Rejected(rejection) => {
             let next = "check the directory's permissions and free space; the archiver retries \
                         automatically";

@@ -255,9 +255,7 @@ impl AuditLog {
         if *error == Error::from(AuthRejection::InvalidToken) {
             let action = ("login", "token".into());
             let limit = &self.limits.tokens;
-            let is_change = false;
-            self.entry(origin, Level::INFO, action, limit, is_change)
-                .end(&Err::<(), _>(error.clone()));
+            self.entry(origin, Level::INFO, action, limit, false).end(&Err::<(), _>(error.clone()));
         }
     }
 

@@ -72,8 +72,7 @@ impl Service {
 
         let started = async {
             self.catch_up_for_snapshot(timeout).await?;
-            let with_keys = false;
-            let copy = self.state_copies.copy(&self.member, origin.node, with_keys).await?;
+            let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
             if copy.info.needs_key.secrets > 0 {
                 let why = "the cluster has objects of the kind `secret`, which etcd's format can't \
                            protect; use `raft-kv backup create` with a key";

@@ -100,8 +100,7 @@ async fn keep_alive(
             Ok(status) => {
                 granted = status.granted.max(status.remaining.unwrap_or_default());
                 missed = 0;
-                let with_keys = false;
-                output.print(|| lease_status_json(&status, with_keys), || status_text(&status))?;
+                output.print(|| lease_status_json(&status, false), || status_text(&status))?;
                 if once {
                     return Ok(());
                 }

@@ -189,8 +189,7 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
         }
     }
 
-    let is_replica = false;
-    check_room(members, is_replica)
+    check_room(members, false)
 }
 
 /// The addresses of some voters, for the command that joins a new member.

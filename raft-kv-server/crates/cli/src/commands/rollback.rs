@@ -281,8 +281,7 @@ async fn follow(
 
 /// Draws a progress bar for the running rollback, until this future is dropped.
 async fn show_progress(client: &Client) -> Infallible {
-    let is_json = false;
-    let mut bar = Progress::new(is_json);
+    let mut bar = Progress::new(false);
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // The rollback's own request reports any problem with the connection.

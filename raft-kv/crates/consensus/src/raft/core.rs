@@ -193,8 +193,7 @@ impl<L: LogView> RaftCore<L> {
             silent_ticks: BTreeMap::new(),
         };
 
-        let began_election = false;
-        core.election_timer.update(&mut core.raw, began_election);
+        core.election_timer.update(&mut core.raw, false);
         core.last_leadership = core.leadership();
         core.check_failure()?;
         Ok(core)

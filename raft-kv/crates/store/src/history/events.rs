@@ -15,42 +15,60 @@ use crate::tables::format::{
 };
 use crate::tables::{StateView, Table};
 
-/// Returns the changes of the existing revisions in `from..=to`, up to `max_bytes` of keys and
-/// values but at least one revision. Events at the compacted revision have no `prev`, because it
-/// was removed.
-///
-/// `part` is the part of the first revision at which to start. If that revision is larger than
-/// `max_bytes`, only some of its events are returned, together with the part to continue with.
+/// Returns the changes from the position `from` up to and including the revision `to`. The page has
+/// at most `max_bytes` of keys and values, but at least one revision or one part of a revision.
+/// Events at the compacted revision have no `prev`, because it was removed.
 pub fn history(
     view: &dyn StateView,
     compacted: Revision,
-    (from, part): (Revision, u32),
+    from: HistoryPosition,
     to: Revision,
     max_bytes: usize,
-) -> Result<(Vec<RevisionEvents>, Option<u32>), ApplyError> {
-    if from < compacted {
-        return Err(Rejection::Compacted { requested: from, compacted }.into());
+) -> Result<EventPage, ApplyError> {
+    if from.revision < compacted {
+        return Err(Rejection::Compacted { requested: from.revision, compacted }.into());
+    }
+    if to < from.revision || to <= 0 {
+        return Ok(EventPage::default());
     }
 
     let mut batch = EventBatch::new(view, compacted, true, max_bytes);
-    if to < from || to <= 0 {
-        return Ok((batch.changes, None));
-    }
-
-    'records: for record in records(view, (from, part)) {
-        for (position, changes) in
-            record?.positions().filter(|((revision, _), _)| *revision >= from)
-        {
-            if position.0 > to || !batch.add(position, changes)? {
-                break 'records;
+    for record in records(view, from) {
+        let record = record?;
+        let wanted = record.positions().filter(|(position, _)| position.revision >= from.revision);
+        for (position, changes) in wanted {
+            if position.revision > to || !batch.add(position, changes)? {
+                return Ok(batch.page);
             }
         }
     }
-    Ok((batch.changes, batch.rest))
+    Ok(batch.page)
 }
 
-/// A revision and a part number. Only a very large revision has parts other than 0.
-pub type HistoryPosition = (Revision, u32);
+/// A position in the history. Positions are ordered by revision, and then by part.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct HistoryPosition {
+    /// The revision.
+    pub revision: Revision,
+    /// The part of the revision. Only a very large revision has parts other than 0.
+    pub part: u32,
+}
+
+impl HistoryPosition {
+    /// Returns the position at which `revision` begins.
+    pub const fn start_of(revision: Revision) -> Self {
+        Self { revision, part: 0 }
+    }
+}
+
+/// The events that one read of the history returns.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EventPage {
+    /// Either complete revisions, or the beginning of a single revision.
+    pub changes: Vec<RevisionEvents>,
+    /// In the second case, the part to continue with.
+    pub next_part: Option<u32>,
+}
 
 /// A record of the history: the changed keys of some revisions, without values.
 pub struct KeyRecord {
@@ -65,7 +83,11 @@ impl KeyRecord {
         &self,
     ) -> impl Iterator<Item = (HistoryPosition, impl Iterator<Item = &ChangeRecord>)> {
         let revisions = self.changes.chunk_by(|(one, _), (next, _)| one == next);
-        revisions.map(|all| ((all[0].0, self.end.1), all.iter().map(|(_, change)| change)))
+        revisions.map(|changes| {
+            let (revision, _) = changes[0];
+            let position = HistoryPosition { revision, part: self.end.part };
+            (position, changes.iter().map(|(_, change)| change))
+        })
     }
 
     /// Returns the record's changes for one revision.
@@ -80,11 +102,15 @@ impl KeyRecord {
 /// Returns the records, starting with the record that contains this position.
 pub fn records(
     view: &dyn StateView,
-    (revision, part): HistoryPosition,
+    HistoryPosition { revision, part }: HistoryPosition,
 ) -> impl Iterator<Item = Result<KeyRecord, StorageFailure>> {
     view.scan(Table::Log, &log_key(revision.max(0), part), None).map(|pair| {
         let (key, value) = pair?;
-        Ok(KeyRecord { end: split_log(&key)?, changes: logged_changes(&key, value)? })
+        let (revision, part) = split_log(&key)?;
+        Ok(KeyRecord {
+            end: HistoryPosition { revision, part },
+            changes: logged_changes(&key, value)?,
+        })
     })
 }
 
@@ -95,10 +121,8 @@ pub struct EventBatch<'a> {
     with_previous: bool,
     bytes: usize,
     max_bytes: usize,
-    /// Either complete revisions, or the beginning of a single revision.
-    pub changes: Vec<RevisionEvents>,
-    /// In the second case, the part to continue with.
-    pub rest: Option<u32>,
+    /// The events so far.
+    pub page: EventPage,
 }
 
 impl<'a> EventBatch<'a> {
@@ -110,19 +134,18 @@ impl<'a> EventBatch<'a> {
         with_previous: bool,
         max_bytes: usize,
     ) -> Self {
-        let changes = Vec::new();
-        Self { view, compacted, with_previous, bytes: 0, max_bytes, changes, rest: None }
+        Self { view, compacted, with_previous, bytes: 0, max_bytes, page: EventPage::default() }
     }
 
     /// Adds the changes of the next position. Returns false if the batch is complete without them.
     pub fn add<'c>(
         &mut self,
-        (revision, part): HistoryPosition,
+        HistoryPosition { revision, part }: HistoryPosition,
         changes: impl Iterator<Item = &'c ChangeRecord>,
     ) -> Result<bool, StorageFailure> {
-        let continues = self.changes.last().is_some_and(|change| change.revision == revision);
-        if continues && self.bytes >= self.max_bytes && self.changes.len() == 1 {
-            self.rest = Some(part);
+        let continues = self.page.changes.last().is_some_and(|change| change.revision == revision);
+        if continues && self.bytes >= self.max_bytes && self.page.changes.len() == 1 {
+            self.page.next_part = Some(part);
             return Ok(false);
         }
 
@@ -137,16 +160,16 @@ impl<'a> EventBatch<'a> {
         }
 
         if self.bytes > self.max_bytes
-            && self.changes.first().is_some_and(|first| first.revision != revision)
+            && self.page.changes.first().is_some_and(|first| first.revision != revision)
         {
             // Include a revision completely or not at all.
-            self.changes.retain(|change| change.revision != revision);
+            self.page.changes.retain(|change| change.revision != revision);
             return Ok(false);
         }
 
-        match self.changes.last_mut() {
+        match self.page.changes.last_mut() {
             Some(change) if continues => change.events.extend(events),
-            _ => self.changes.push(RevisionEvents { revision, events }),
+            _ => self.page.changes.push(RevisionEvents { revision, events }),
         }
         Ok(true)
     }

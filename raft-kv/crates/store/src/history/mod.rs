@@ -15,4 +15,4 @@ pub(crate) mod retention_record;
 pub(crate) mod step_size;
 pub(crate) mod undo;
 
-pub use events::{EventBatch, HistoryPosition, KeyRecord, history, records};
+pub use events::{EventBatch, EventPage, HistoryPosition, KeyRecord, history, records};

@@ -77,7 +77,7 @@ fn for_each_detached<E: From<StorageFailure>>(
     }
 
     let current: Revision = load_meta(view, meta::REVISION)?;
-    for record in history::records(view, (current + 1, 0)) {
+    for record in history::records(view, history::HistoryPosition::start_of(current + 1)) {
         for change in record?.changes_of(current + 1) {
             let version = version_at(view, &change.key, Some(current))?;
             if version.is_some_and(|version| version.lease == id) {

@@ -645,7 +645,11 @@ fn history_comes_in_whole_revisions() {
         bench.ask(Command::Txn(txn(vec![], two, vec![]))).unwrap();
     }
     let page = |from, to, bytes| {
-        bench.view(|view| read::history(view, (from, 0), to, bytes)).unwrap().unwrap().0
+        bench
+            .view(|view| read::history(view, read::HistoryPosition::start_of(from), to, bytes))
+            .unwrap()
+            .unwrap()
+            .changes
     };
     assert_eq!(page(3, 99, 0).len(), 1, "at least one");
     let two_revisions = page(3, 99, 60 + 4 * size_of::<raft_kv_types::Event>());

@@ -213,8 +213,9 @@ fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCa
     let (mut position, to) = ((from, 0), bench.machine.revision());
     let mut all: Vec<RevisionEvents> = Vec::new();
     while position.0 <= to {
-        let (changes, rest) =
-            bench.view(|view| read::history(view, position, to, 1)).unwrap().unwrap();
+        let from = read::HistoryPosition { revision: position.0, part: position.1 };
+        let read::EventPage { changes, next_part: rest } =
+            bench.view(|view| read::history(view, from, to, 1)).unwrap().unwrap();
         same("changes at once", changes.len() <= 1, true)?;
         let Some(change) = changes.into_iter().next() else { break };
         if rest.is_some() || position.1 > 0 {

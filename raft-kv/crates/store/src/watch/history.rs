@@ -20,6 +20,13 @@ pub struct HistoryRange {
     pub to: Revision,
 }
 
+impl HistoryRange {
+    /// The position at which the range begins.
+    pub(super) fn start(self) -> HistoryPosition {
+        HistoryPosition { revision: self.from, part: self.part }
+    }
+}
+
 /// History that was read from the store for a watcher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryChunk {
@@ -55,8 +62,7 @@ pub struct Matches {
 impl Matches {
     /// Whether the search has covered the beginning of `wanted`.
     pub fn covers(&self, wanted: HistoryRange) -> bool {
-        let HistoryRange { from, part, to } = self.searched;
-        (from, part) <= (wanted.from, wanted.part) && wanted.from <= to
+        self.searched.start() <= wanted.start() && wanted.from <= self.searched.to
     }
 
     /// Reads the watcher's events in `wanted`, which these matches must [cover](Self::covers). It
@@ -73,12 +79,11 @@ impl Matches {
         let mut batch = EventBatch::new(view, compacted, self.request.prev_kv, max_bytes);
         let mut record: Option<KeyRecord> = None;
 
-        let first =
-            self.positions.partition_point(|position| *position < (wanted.from, wanted.part));
+        let first = self.positions.partition_point(|position| *position < wanted.start());
         for &position in
-            self.positions[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
+            self.positions[first..].iter().take_while(|position| position.revision <= wanted.to)
         {
-            let (revision, _) = position;
+            let revision = position.revision;
             if revision < compacted {
                 return Ok(HistoryChunk { range, changes: Err(compacted), rest: None });
             }
@@ -98,11 +103,11 @@ impl Matches {
             };
 
             if !is_added {
-                range.to = if batch.rest.is_some() { revision } else { revision - 1 };
+                range.to = if batch.page.next_part.is_some() { revision } else { revision - 1 };
                 break;
             }
         }
-        Ok(HistoryChunk { range, changes: Ok(batch.changes), rest: batch.rest })
+        Ok(HistoryChunk { range, changes: Ok(batch.page.changes), rest: batch.page.next_part })
     }
 
     fn sole_change(&self, position: HistoryPosition) -> Option<&ChangeRecord> {

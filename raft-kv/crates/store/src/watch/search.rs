@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raft_kv_types::WatchRequest;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Revision, WatchRequest};
 
 use super::history::{HistoryRange, Matches};
 use super::watcher_index::WatcherIndex;
@@ -20,7 +20,7 @@ use crate::tables::StateView;
 use crate::tables::format::ChangeRecord;
 
 /// The position after all history.
-const END: HistoryPosition = (i64::MAX, 0);
+const END: HistoryPosition = HistoryPosition::start_of(Revision::MAX);
 
 /// The keys and events that a watcher is interested in.
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ impl<T> HistorySearch<T> {
         let is_unchanged = keys.is_single()
             && wanted.from > read::compacted(view)?
             && last_change(view, &keys.key, wanted.from - 1, wanted.to)?.is_none();
-        let next = if is_unchanged { END } else { (wanted.from, wanted.part) };
+        let next = if is_unchanged { END } else { wanted.start() };
 
         self.last_number += 1;
         self.index.add(keys, self.last_number);
@@ -104,7 +104,7 @@ impl<T> HistorySearch<T> {
         changes: usize,
     ) -> Result<Vec<(T, Matches)>, StorageFailure> {
         let compacted = read::compacted(view)?;
-        for search in self.searches.values_mut().filter(|search| search.next.0 < compacted) {
+        for search in self.searches.values_mut().filter(|search| search.next.revision < compacted) {
             // The compacted history may have contained a match, so record one. The attempt to read
             // it reports the compaction.
             search.found.positions.push(std::mem::replace(&mut search.next, END));
@@ -163,8 +163,7 @@ impl<T> HistorySearch<T> {
             }
 
             if work >= changes {
-                let (revision, part) = record.end;
-                return Ok((revision, part + 1));
+                return Ok(HistoryPosition { part: record.end.part + 1, ..record.end });
             }
         }
         Ok(END)
@@ -184,18 +183,18 @@ impl<T> HistorySearch<T> {
 
 impl<T> Search<T> {
     fn has_ended(&self) -> bool {
-        self.next.0 > self.found.searched.to
+        self.next.revision > self.found.searched.to
     }
 
     fn note(&mut self, position: HistoryPosition, change: &ChangeRecord) {
         let Matches { positions, sole_changes, searched, .. } = &mut self.found;
-        let (revision, _) = position;
+        let revision = position.revision;
         match positions.last() {
             _ if revision > searched.to => {}
             Some(last) if *last == position => {
                 drop(sole_changes.pop_if(|(last, _)| *last == position))
             }
-            Some((last, _)) if *last < revision && positions.len() >= self.max_matches => {
+            Some(last) if last.revision < revision && positions.len() >= self.max_matches => {
                 searched.to = revision - 1
             }
             _ => {

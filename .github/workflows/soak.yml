@@ -13,7 +13,7 @@ jobs:
       options: --privileged --init --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
-      - run: git config --global safe.directory "$PWD" && rustup component add clippy
+      - uses: ./.github/actions/prepare
       - run: cargo xtask soak --hours 4 --dir soak
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -146,6 +146,14 @@ pub fn shipped(workspace: &Workspace, integrations: Integrations) -> Result<Path
     Ok(dir.join("raft-kv"))
 }
 
+/// Builds `raft-kv` with all features of a release, including jemalloc, but without optimization.
+/// Returns its path.
+pub fn unoptimized_release(workspace: &Workspace) -> Result<PathBuf, String> {
+    prepare(workspace, Optimize::Little)?;
+    build(workspace.cargo().args(["build", "--locked", "-p", CLI, "--bin", "raft-kv"]))?;
+    Ok(workspace.outputs().join("debug/raft-kv"))
+}
+
 /// Estimates how long [`shipped`] will take, based on times that were measured on two cores.
 pub fn shipped_estimate(workspace: &Workspace) -> String {
     const ROCKSDB_CORE_MINUTES: usize = 7;
@@ -188,8 +196,7 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
         // This build needs a separate target directory. Otherwise, cargo would mistake its results
         // for builds of the current sources.
         let root = dir.join("checkout");
-        let earlier =
-            Workspace { target: root.join("target"), root, cache: workspace.cache.clone() };
+        let earlier = Workspace { target: root.join("target"), root, ..workspace.clone() };
         files::create(&earlier.root)?;
 
         git(&[
@@ -210,7 +217,12 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
 /// Returns whether a program was built with test hooks. It looks for the name of the variable that
 /// selects a crash point, because the same feature enables all hooks.
 pub fn has_test_hooks(program: &Path) -> Result<bool, String> {
-    let status = Command::new("grep").args(["-qaF", "RAFT_KV_CRASH_AT"]).arg(program).status();
+    contains(program, "RAFT_KV_CRASH_AT")
+}
+
+/// Returns whether the file of a program contains `text`.
+pub fn contains(program: &Path, text: &str) -> Result<bool, String> {
+    let status = Command::new("grep").args(["-qaF", text]).arg(program).status();
     match status.map_err(|error| format!("grep: {error}"))?.code() {
         Some(0) => Ok(true),
         Some(1) => Ok(false),
@@ -239,7 +251,7 @@ pub fn release(workspace: &Workspace) -> Result<PathBuf, String> {
 /// Builds a program of `package` with optimization. Returns its path.
 pub fn optimized(workspace: &Workspace, package: &str, program: &str) -> Result<PathBuf, String> {
     build(&mut optimizing(workspace, package, program)?)?;
-    Ok(workspace.target.join("release").join(program))
+    Ok(workspace.outputs().join("release").join(program))
 }
 
 /// Builds RocksDB if necessary, and returns the command that [`optimized`] runs.
@@ -254,6 +266,10 @@ pub fn optimizing(workspace: &Workspace, package: &str, program: &str) -> Result
 /// Installs the compilers, and builds RocksDB.
 pub fn prepare(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
     setup::install(setup::BUILD)?;
+    if !workspace.architecture.is_host() {
+        setup::install(&[&setup::CROSS_TOOLS])?;
+        setup::install_rust_target(&workspace.architecture.rust_target())?;
+    }
     rocksdb::ensure(workspace, optimize)
 }
 

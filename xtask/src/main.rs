@@ -1,6 +1,7 @@
 //! The project's own commands, run as `cargo xtask COMMAND`. This crate compiles in seconds and
 //! needs no system packages, because it installs them.
 
+mod architecture;
 mod arguments;
 mod bench;
 mod builds;
@@ -10,6 +11,7 @@ mod docs;
 mod files;
 mod fuzz;
 mod package;
+mod platforms;
 mod progress;
 mod rocksdb;
 mod setup;
@@ -77,6 +79,7 @@ Other
   build                    build the optimized raft-kv that is measured and packaged, and print its path
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
                            software bill of materials (SBOM)
+     --target T            cross-compile them, for example for aarch64-unknown-linux-gnu
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
   setup                    install the C++ compiler and libclang, and build RocksDB
@@ -105,6 +108,9 @@ fn run(args: Vec<String>) -> Result<(), String> {
         return Ok(());
     };
 
+    if cfg!(target_os = "macos") {
+        return Err(platforms::MACOS_ADVICE.to_owned());
+    }
     let workspace = Workspace::find()?;
 
     match command.as_str() {

@@ -5,11 +5,11 @@
 //! the crate's own build time, most of which is spent on parsing the same headers again and again.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Mutex;
 use std::time::Instant;
 use std::{fs, thread};
 
+use crate::architecture::Architecture;
 use crate::files;
 use crate::workspace::{Optimize, Workspace, run};
 
@@ -76,7 +76,7 @@ pub fn ensure(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
     if !dir.join("librocksdb.a").exists() {
         build(workspace, &dir, optimize)?;
     }
-    link_runtime_statically(&dir)
+    link_runtime_statically(&dir, workspace.architecture)
 }
 
 fn check_given(dir: &Path) -> Result<(), String> {
@@ -92,8 +92,8 @@ fn check_given(dir: &Path) -> Result<(), String> {
 
 /// Makes the linker prefer the static C++ library and unwinder. The shared versions may be older or
 /// missing on the machine that runs the program.
-fn link_runtime_statically(dir: &Path) -> Result<(), String> {
-    let library = run(Command::new("g++").arg("-print-file-name=libstdc++.a"))?;
+fn link_runtime_statically(dir: &Path, architecture: Architecture) -> Result<(), String> {
+    let library = run(architecture.tool("g++").arg("-print-file-name=libstdc++.a"))?;
     if !Path::new(&library).is_absolute() {
         // This system has no static version.
         return Ok(());
@@ -110,8 +110,12 @@ fn link_runtime_statically(dir: &Path) -> Result<(), String> {
             fs::remove_file(&archive).map_err(files::at(&archive))?;
         }
         files::write(&dir.join("old_glibc.c"), source)?;
-        run(Command::new("gcc").current_dir(dir).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
-        run(Command::new("ar").current_dir(dir).args(["crs", "libold_glibc.a", "old_glibc.o"]))?;
+        run(architecture.tool("gcc").current_dir(dir).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
+        run(architecture.tool("ar").current_dir(dir).args([
+            "crs",
+            "libold_glibc.a",
+            "old_glibc.o",
+        ]))?;
     }
 
     // These files are linker scripts, which the linker accepts in place of a library.
@@ -149,8 +153,10 @@ fn build(workspace: &Workspace, dir: &Path, optimize: Optimize) -> Result<(), St
     Ok(())
 }
 
-/// The source trees of the two crates that the library is made from.
+/// The source trees of the two crates that the library is made from, and the architecture that they
+/// are compiled for.
 struct Sources {
+    architecture: Architecture,
     rocksdb: PathBuf,
     zstd: PathBuf,
 }
@@ -165,7 +171,11 @@ impl Sources {
             let dir = manifest.and_then(|manifest| Path::new(manifest).parent());
             dir.map(Path::to_owned).ok_or(format!("cargo metadata does not list the crate {name}"))
         };
-        Ok(Self { rocksdb: source("librocksdb-sys")?, zstd: source("zstd-sys")? })
+        Ok(Self {
+            architecture: workspace.architecture,
+            rocksdb: source("librocksdb-sys")?,
+            zstd: source("zstd-sys")?,
+        })
     }
 
     fn compile(&self, scratch: &Path, optimize: Optimize) -> Result<(), String> {
@@ -194,7 +204,8 @@ impl Sources {
         })?;
 
         let objects = (0..groups.len()).map(|number| format!("{number}.o"));
-        run(Command::new("ar").current_dir(scratch).args(["crs", "librocksdb.a"]).args(objects))?;
+        let mut archiver = self.architecture.tool("ar");
+        run(archiver.current_dir(scratch).args(["crs", "librocksdb.a"]).args(objects))?;
         let built =
             (0..groups.len()).flat_map(|number| [format!("{number}.cc"), format!("{number}.o")]);
         built
@@ -208,17 +219,16 @@ impl Sources {
         number: usize,
         optimize: Optimize,
     ) -> Result<(), String> {
-        let mut compiler = Command::new("g++");
+        let mut compiler = self.architecture.tool("g++");
         compiler.current_dir(scratch).args(OPTIONS).arg(optimize.flag());
 
-        // Enable the same instructions as `.cargo/config.toml`, because RocksDB's checksums are
-        // slow without them.
-        if cfg!(target_arch = "x86_64") {
-            compiler.args(["-msse4.2", "-mpclmul"]);
-        } else if cfg!(target_arch = "aarch64") {
-            // On ARM, RocksDB detects at run time whether the CPU has these instructions.
-            compiler.arg("-march=armv8-a+crc+crypto");
-        }
+        // RocksDB's checksums are slow without these instructions. `.cargo/config.toml` enables the
+        // same ones for a build without xtask.
+        match self.architecture {
+            Architecture::Amd64 => compiler.args(["-msse4.2", "-mpclmul"]),
+            // RocksDB uses them only if it finds at run time that the CPU has them.
+            Architecture::Arm64 => compiler.arg("-march=armv8-a+crc+crypto"),
+        };
 
         for dir in [".", "rocksdb/include", "rocksdb"] {
             compiler.arg("-I").arg(self.rocksdb.join(dir));

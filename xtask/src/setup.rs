@@ -10,6 +10,8 @@ use std::{env, fs};
 
 use test_kit::is_installed;
 
+use crate::workspace::run;
+
 /// Something that a command needs on this machine.
 pub struct Need {
     what: &'static str,
@@ -57,9 +59,9 @@ pub const OPENSSL: Need = Need {
     found: || is_installed("openssl"),
     packages: &["openssl"],
 };
-const CURL: Need = Need {
+pub const CURL: Need = Need {
     what: "curl",
-    why: "the guides use it",
+    why: "the guides and scripts use it",
     found: || is_installed("curl"),
     packages: &["curl"],
 };
@@ -117,6 +119,12 @@ pub const PACKAGERS: Need = Need {
     found: || is_installed("dpkg-deb") && is_installed("rpmbuild"),
     packages: &["dpkg", "rpm"],
 };
+pub const CROSS_TOOLS: Need = Need {
+    what: "a cross compiler and QEMU",
+    why: "they build and run raft-kv for the other architecture",
+    found: || OTHER_ARCHITECTURE_TOOLS.iter().all(is_installed),
+    packages: &[CROSS_COMPILER_PACKAGE, "qemu-user"],
+};
 pub const CONTAINERD: Need = Need {
     what: "containerd and runc",
     why: "they run the container image",
@@ -146,6 +154,15 @@ pub const ROOT: Need = Need {
     why: "disks are mounted and networks are created",
     found: is_root,
     packages: &[],
+};
+
+const IS_ARM64: bool = cfg!(target_arch = "aarch64");
+const CROSS_COMPILER_PACKAGE: &str =
+    if IS_ARM64 { "g++-x86-64-linux-gnu" } else { "g++-aarch64-linux-gnu" };
+const OTHER_ARCHITECTURE_TOOLS: [&str; 2] = if IS_ARM64 {
+    ["x86_64-linux-gnu-g++", "qemu-x86_64"]
+} else {
+    ["aarch64-linux-gnu-g++", "qemu-aarch64"]
 };
 
 const LIBRARY_DIRS: &[&str] = &[
@@ -212,6 +229,17 @@ pub fn install(needs: &[&Need]) -> Result<(), String> {
             by_hand(&packages)
         )),
     }
+}
+
+/// Installs Rust's standard library for `target`, unless the toolchain already has it.
+pub fn install_rust_target(target: &str) -> Result<(), String> {
+    let dir = run(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
+    if Path::new(&dir).exists() {
+        return Ok(());
+    }
+
+    let added = run(Command::new("rustup").args(["target", "add", target]));
+    added.map(drop).map_err(|why| format!("install Rust's standard library for {target}; {why}"))
 }
 
 /// The command prefix for root permissions: empty for root, `sudo` if it works without a password,

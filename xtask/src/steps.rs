@@ -17,8 +17,8 @@ use crate::setup::{
 };
 use crate::suites::Suites;
 use crate::tiers::Tier;
-use crate::workspace::{Workspace, run as output, run_or};
-use crate::{bench, check, deny, docs, files, package, progress, sim, up};
+use crate::workspace::{Optimize, Workspace, run as output, run_or};
+use crate::{bench, check, deny, docs, files, package, platforms, progress, sim, up};
 
 /// The result of a step that did not fail.
 #[derive(Debug)]
@@ -179,6 +179,14 @@ const ALL: &[Step] = &[
         &[&ROOT, &PACKAGERS, &CONTAINERD, &NETWORK_TOOLS],
         |run| passed(package::check(run.workspace)),
     ),
+    Step(
+        "the other architecture: a mixed cluster, and packages",
+        &[&ROOT, &NETWORK_TOOLS, &setup::CURL, &PACKAGERS],
+        |run| passed(platforms::check_other_architecture(run.workspace, run.shipped()?)),
+    ),
+    Step("compiles and links for macOS", &[&PYTHON], |run| {
+        passed(platforms::check_macos(run.workspace))
+    }),
     Step("every jepsen suite", setup::SUITES, |run| {
         // The suites `memory`, `floods` and `small-disks` need an optimized binary.
         let server = run.binary.clone().map_or_else(|| builds::release(run.workspace), Ok)?;
@@ -208,6 +216,11 @@ const ALL: &[Step] = &[
     }),
     Step("the programs in the documentation, built from packaged crates", &[], |run| {
         succeeds(&mut docs::linked_program(run.workspace)?)
+    }),
+    Step("rehearsal of publishing the crates", &[], |run| {
+        builds::prepare(run.workspace, Optimize::Little)?;
+        let mut command = run.workspace.cargo();
+        succeeds(command.args(["publish", "--workspace", "--locked", "--dry-run", "--allow-dirty"]))
     }),
     // When the workspace is built together, one crate can enable a feature that another lacks.
     Step("each published crate compiles on its own", &[], |run| {

@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use crate::architecture::Architecture;
 use crate::workspace::{Workspace, run_or};
 
 /// A tool that cargo can install.
@@ -42,7 +43,7 @@ impl Tool {
         let Self { name, version, options, .. } = self;
         eprintln!("setup: building {name} {version}; this happens once");
 
-        let mut command = workspace.cargo();
+        let mut command = workspace.building_for(Architecture::of_host()?).cargo();
         command.args(["install", "--locked", "--force", "--version", version, name]).args(*options);
         // A tool runs for seconds, and optimizing it would take minutes.
         command.arg("--debug").env("CARGO_PROFILE_DEV_DEBUG", "false");

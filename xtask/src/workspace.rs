@@ -10,6 +10,7 @@ use std::{env, fs};
 use serde_json::Value;
 use test_kit::cache_dir;
 
+use crate::architecture::Architecture;
 use crate::files;
 
 /// How much the compiler optimizes RocksDB.
@@ -40,6 +41,8 @@ pub struct Workspace {
     pub cache: PathBuf,
     /// Cargo's target directory.
     pub target: PathBuf,
+    /// The architecture to build for.
+    pub architecture: Architecture,
 }
 
 impl Workspace {
@@ -51,7 +54,26 @@ impl Workspace {
         let cache = cache_dir()?;
         let target = env::var_os("CARGO_TARGET_DIR").filter(|value| !value.is_empty());
         let target = files::absolute(target.map_or_else(|| cache.join("target"), PathBuf::from))?;
-        Ok(Self { root, cache, target })
+        Ok(Self { root, cache, target, architecture: Architecture::of_host()? })
+    }
+
+    /// Returns the same workspace, set up to build for `architecture`.
+    pub fn building_for(&self, architecture: Architecture) -> Self {
+        Self { architecture, ..self.clone() }
+    }
+
+    /// Cargo's target directory for other platforms than this machine's. Cargo compiles build
+    /// scripts and macros with other flags then, and would keep recompiling them in a shared one.
+    pub fn cross_target(&self) -> PathBuf {
+        self.target.join("cross")
+    }
+
+    /// The directory with the subdirectories `debug` and `release` of this architecture.
+    pub fn outputs(&self) -> PathBuf {
+        if self.architecture.is_host() {
+            return self.target.clone();
+        }
+        self.cross_target().join(self.architecture.rust_target())
     }
 
     /// A cargo command in the repository, with the shared environment. RUSTFLAGS is not set: the
@@ -61,8 +83,14 @@ impl Workspace {
     pub fn cargo(&self) -> Command {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = self.program(Path::new(&cargo));
-        command.env("CARGO_TARGET_DIR", &self.target);
+        let is_host = self.architecture.is_host();
+        let target = if is_host { self.target.clone() } else { self.cross_target() };
+        command.env("CARGO_TARGET_DIR", target).envs(self.architecture.cross_variables());
         command.envs(self.rocksdb_variables(Optimize::Little));
+
+        // `raft-proto` fails to build if this names a current version of protoc. Without the
+        // variable, it uses its own copy.
+        command.env_remove("PROTOC");
         command
             .env_remove("LD_LIBRARY_PATH")
             .env_remove("RUSTFLAGS")
@@ -94,7 +122,11 @@ impl Workspace {
             return given;
         }
         let lock = fs::read_to_string(self.root.join("Cargo.lock")).unwrap_or_default();
-        self.cache.join("rocksdb").join(format!("{}{}", locked_version(&lock), optimize.flag()))
+        let mut name = format!("{}{}", locked_version(&lock), optimize.flag());
+        if !self.architecture.is_host() {
+            name = format!("{name}-{}", self.architecture.name());
+        }
+        self.cache.join("rocksdb").join(name)
     }
 
     /// The packages of the workspace and all their dependencies, as `cargo metadata` describes

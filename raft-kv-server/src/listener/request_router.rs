@@ -332,7 +332,7 @@ mod tests {
     /// A new streaming call must not take the room of the short ones.
     #[test]
     fn every_stream_stays_open_or_ends_by_itself() {
-        const ENDING: [&str; 3] = ["Diff", "RangeStream", "Snapshot"];
+        const ENDING: [&str; 3] = ["PreviewRollback", "RangeStream", "Snapshot"];
         let files: prost_types::FileDescriptorSet =
             prost::Message::decode(raft_kv_grpc::DESCRIPTORS).unwrap();
 

@@ -34,17 +34,18 @@ pub fn collect(
     components: &[Component],
     scratch: &Path,
 ) -> Result<PathBuf, String> {
-    let dir = scratch.join(format!("raft-kv-{}-linux-{}", release.version, release.arch));
+    let dir =
+        scratch.join(format!("raft-kv-{}-linux-{}", release.version, release.architecture.name()));
     let (man, completions) = (dir.join("man"), dir.join("completions"));
     create(&man)?;
     create(&completions)?;
 
     let binary = dir.join("raft-kv");
-    run(Command::new("strip").arg("-o").arg(&binary).arg(program))?;
+    run(release.architecture.tool("strip").arg("-o").arg(&binary).arg(program))?;
 
-    run(release.workspace.program(&binary).args(["man", "--out"]).arg(&man))?;
+    run(release.architecture.command(&binary).args(["man", "--out"]).arg(&man))?;
     for (shell, name) in [("bash", "raft-kv.bash"), ("zsh", "_raft-kv"), ("fish", "raft-kv.fish")] {
-        let script = run(release.workspace.program(&binary).args(["completion", shell]))?;
+        let script = run(release.architecture.command(&binary).args(["completion", shell]))?;
         write(&completions.join(name), &format!("{script}\n"))?;
     }
 

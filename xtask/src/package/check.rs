@@ -9,7 +9,8 @@ use std::process::Command;
 
 use test_kit::{LIMIT, Process, free_addr, wait_for};
 
-use super::{CHECKSUMS, build};
+use super::{build, checksums_file};
+use crate::architecture::Architecture;
 use crate::builds;
 use crate::files::{self, create};
 use crate::workspace::{Workspace, run};
@@ -61,16 +62,34 @@ pub fn check(workspace: &Workspace) -> Result<(), String> {
     let unoptimized =
         |workspace: &Workspace| builds::shipped(workspace, builds::Integrations::With);
     let tested = build(workspace, unoptimized, 1, &packages)
-        .and_then(|names| check_packages(&names, &scratch));
+        .and_then(|names| check_packages(&names, &scratch, workspace.architecture));
     tested.and(files::remove(&scratch))
 }
 
-fn check_packages(names: &[String], scratch: &Path) -> Result<(), String> {
+/// Builds the packages of the unoptimized program for another architecture. They cannot be installed
+/// here, so this unpacks them and runs each package's binary in the emulator.
+pub fn check_cross_compiled(workspace: &Workspace) -> Result<(), String> {
+    let scratch = workspace.target.join(format!("package-test-{}", std::process::id()));
+    let tested = build(workspace, builds::unoptimized_release, 1, &scratch).and_then(|_| {
+        let architecture = workspace.architecture;
+        let mut script = Command::new("bash");
+        script.args(["-c", include_str!("cross_compiled.sh"), "cross_compiled.sh"]);
+        run(script.args([architecture.name(), architecture.cpu()]).current_dir(&scratch))
+    });
+    tested.and(files::remove(&scratch))
+}
+
+fn check_packages(
+    names: &[String],
+    scratch: &Path,
+    architecture: Architecture,
+) -> Result<(), String> {
     let packages = scratch.join("packages");
     let path =
         |end: &str| names.iter().find(|name| name.ends_with(end)).map(|name| packages.join(name));
 
-    run(Command::new("sha256sum").current_dir(&packages).args(["--check", CHECKSUMS]))?;
+    let checksums = checksums_file(architecture);
+    run(Command::new("sha256sum").current_dir(&packages).args(["--check", &checksums]))?;
     check_archive(&path(".tar.gz").ok_or("there is no archive")?, scratch)?;
 
     for (kind, install, upgrade, remove) in PACKAGES {

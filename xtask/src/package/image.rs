@@ -13,6 +13,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::release::{Release, copy, publish};
+use crate::architecture::Architecture;
 use crate::files::{self, create, write};
 use crate::workspace::run;
 
@@ -77,10 +78,10 @@ pub fn image(
     out: &Path,
 ) -> Result<String, String> {
     let root = scratch.join("root");
-    fill(&root, contents)?;
+    fill(&root, contents, release.architecture)?;
     let layer = pack(release, &root, scratch)?;
 
-    let name = format!("raft-kv-{}-image-{}.tar", release.version, release.arch);
+    let name = format!("raft-kv-{}-image-{}.tar", release.version, release.architecture.name());
     let layout = scratch.join("image");
     write_layout(release, &layer, &layout)?;
 
@@ -91,9 +92,8 @@ pub fn image(
 }
 
 /// Creates the image's file system in `root`.
-fn fill(root: &Path, contents: &Path) -> Result<(), String> {
-    let binary = contents.join("raft-kv");
-    copy(&binary, &root.join("usr/bin/raft-kv"))?;
+fn fill(root: &Path, contents: &Path, architecture: Architecture) -> Result<(), String> {
+    copy(&contents.join("raft-kv"), &root.join("usr/bin/raft-kv"))?;
     create(&root.join("usr/local/bin"))?;
     symlink("../../bin/raft-kv", root.join(ETCD_PROGRAM))
         .map_err(|error| format!("{ETCD_PROGRAM}: {error}"))?;
@@ -102,18 +102,7 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
         copy(&contents.join(license), &root.join("usr/share/doc/raft-kv").join(license))?;
     }
 
-    let libraries = run(Command::new("ldd").arg(&binary))?;
-    let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/'));
-    // Vulnerability scanners need to find out the distribution and its installed packages.
-    for file in libraries.chain(["/usr/share/doc/libc6/copyright", "/etc/os-release"]) {
-        copy(Path::new(file), &root.join(file.trim_start_matches('/')))?;
-    }
-    let packages = root.join("var/lib/dpkg/status.d");
-    create(&packages)?;
-    write(
-        &packages.join("libc6"),
-        &(run(Command::new("dpkg-query").args(["--status", "libc6"]))? + "\n"),
-    )?;
+    add_glibc(root, architecture)?;
 
     for (path, text) in SETTINGS {
         write(&root.join(path), text)?;
@@ -122,6 +111,31 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
         create(&root.join(dir))?;
     }
     publish(root)
+}
+
+/// Copies the compiler's glibc into the image. The binary needs no other libraries.
+fn add_glibc(root: &Path, architecture: Architecture) -> Result<(), String> {
+    let libraries = root.join("lib").join(architecture.gnu_target());
+    let loader = root.join(architecture.loader());
+    for path in [loader, libraries.join("libc.so.6"), libraries.join("libm.so.6")] {
+        let name = path.file_name().unwrap_or_default().display();
+        let source = run(architecture.tool("gcc").arg(format!("-print-file-name={name}")))?;
+        copy(Path::new(&source), &path)?;
+    }
+
+    // Vulnerability scanners need to find out the distribution and its installed packages.
+    let package = match architecture.is_host() {
+        true => "libc6".to_owned(),
+        false => format!("libc6-{}-cross", architecture.name()),
+    };
+    for file in [&format!("usr/share/doc/{package}/copyright"), "etc/os-release"] {
+        copy(&Path::new("/").join(file), &root.join(file))?;
+    }
+
+    let packages = root.join("var/lib/dpkg/status.d");
+    create(&packages)?;
+    let status = run(Command::new("dpkg-query").args(["--status", &package]))?;
+    write(&packages.join(package), &(status + "\n"))
 }
 
 /// Packs the file system into a layer, in which only the data directory belongs to the member.
@@ -167,7 +181,8 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
         // The `localhost` prefix stops container engines from trying to download the image.
         let tag = flavor.tag(release);
         let name = format!("localhost/raft-kv:{tag}");
-        manifest["platform"] = json!({ "os": "linux", "architecture": release.arch });
+        manifest["platform"] =
+            json!({ "os": "linux", "architecture": release.architecture.name() });
         manifest["annotations"] =
             json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": tag });
         manifests.push(manifest);
@@ -203,7 +218,7 @@ fn config(release: &Release, flavor: Flavor, unpacked: &str) -> Result<Value, St
     Ok(json!({
         "created": created,
         "os": "linux",
-        "architecture": release.arch,
+        "architecture": release.architecture.name(),
         "config": settings,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{unpacked}")] },
         "history": [{ "created": created, "created_by": "cargo xtask package" }],

@@ -13,20 +13,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-pub use check::check;
+pub use check::{check, check_cross_compiled};
 use release::Release;
 
+use crate::architecture::Architecture;
 use crate::arguments::Arguments;
 use crate::files::{self, create, write};
 use crate::workspace::{Workspace, run};
 use crate::{builds, setup};
 
-/// The list of the packages' checksums, in the format of `sha256sum`.
-const CHECKSUMS: &str = "SHA256SUMS";
+/// The name of the list of the packages' checksums, which has the format of `sha256sum`.
+fn checksums_file(architecture: Architecture) -> String {
+    format!("SHA256SUMS-{}", architecture.name())
+}
 
 /// Builds all packages and lists them.
 pub fn package(workspace: &Workspace, args: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(args, &[], &["--out"])?;
+    let arguments = Arguments::parse(args, &[], &["--out", "--target"])?;
+    let target = arguments.value("--target");
+    let architecture = target.map_or(Ok(workspace.architecture), Architecture::of_target)?;
+    let workspace = &workspace.building_for(architecture);
     let out =
         arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
     let out = files::absolute(out)?;
@@ -70,7 +76,7 @@ fn pack(
     scratch: &Path,
     out: &Path,
 ) -> Result<Vec<String>, String> {
-    let glibc = system_packages::needed_glibc(program)?;
+    let glibc = system_packages::needed_glibc(release, program)?;
     let components = licenses::linked(release.workspace)?;
     let contents = archive::collect(release, program, &components, scratch)?;
     let installed = archive::install(&contents, scratch)?;
@@ -84,7 +90,8 @@ fn pack(
     ];
 
     let checksums = run(Command::new("sha256sum").current_dir(out).args(&names))?;
-    write(&out.join(CHECKSUMS), &format!("{checksums}\n"))?;
-    names.push(CHECKSUMS.to_owned());
+    let name = checksums_file(release.architecture);
+    write(&out.join(&name), &format!("{checksums}\n"))?;
+    names.push(name);
     Ok(names)
 }

@@ -1,9 +1,9 @@
 //! The facts about a release, and the file operations, that all package formats need.
 
-use std::env::consts::ARCH;
 use std::path::Path;
 use std::process::Command;
 
+use crate::architecture::Architecture;
 use crate::files::create;
 use crate::workspace::{Workspace, run};
 
@@ -12,8 +12,8 @@ pub struct Release<'a> {
     pub workspace: &'a Workspace,
     /// The version of the server.
     pub version: String,
-    /// The architecture, as Debian and container images name it.
-    pub arch: &'static str,
+    /// The architecture of the server.
+    pub architecture: Architecture,
     /// The commit.
     pub commit: String,
     /// The time of the commit, in seconds since 1970. All packed files have this time.
@@ -24,7 +24,7 @@ pub struct Release<'a> {
 
 impl<'a> Release<'a> {
     pub fn new(workspace: &'a Workspace, binary: &Path, level: u8) -> Result<Self, String> {
-        let version = run(workspace.program(binary).arg("--version"))?;
+        let version = run(workspace.architecture.command(binary).arg("--version"))?;
         let mut git = Command::new("git");
         let commit = run(git.current_dir(&workspace.root).args(["log", "-1", "--format=%H %ct"]))
             .map_err(|why| {
@@ -32,16 +32,10 @@ impl<'a> Release<'a> {
         })?;
         let (commit, time) = commit.split_once(' ').ok_or("git log prints no commit")?;
 
-        let arch = match ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => return Err(format!("packages for {other} are not supported")),
-        };
-
         Ok(Self {
             workspace,
             version: version.trim_start_matches("raft-kv ").to_owned(),
-            arch,
+            architecture: workspace.architecture,
             commit: commit.to_owned(),
             time: time.to_owned(),
             level,

@@ -34,13 +34,14 @@ pub fn write(release: &Release, scratch: &Path, out: &Path) -> Result<String, St
     }
     let mut command = CARGO_CYCLONEDX.command(workspace);
     command.args(["cyclonedx", "--format=json", "--spec-version=1.5", "--no-build-deps"]);
+    command.args(["--target", &release.architecture.rust_target()]);
     run(command.current_dir(&sources).env("SOURCE_DATE_EPOCH", &release.time))?;
 
     // It identifies our own crates by their paths, which must not differ between two builds.
     let sbom = files::read(&sources.join(CLI_DIR).join(format!("{CLI}.cdx.json")))?;
     let sbom = sbom.replace(&*sources.to_string_lossy(), "/raft-kv");
 
-    let name = format!("raft-kv-{}.cdx.json", release.version);
+    let name = format!("raft-kv-{}-{}.cdx.json", release.version, release.architecture.name());
     files::write(&out.join(&name), &sbom)?;
     Ok(name)
 }

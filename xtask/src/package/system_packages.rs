@@ -1,7 +1,6 @@
 //! The `.deb` and the `.rpm`, made by the tools of Debian and Red Hat. Both install the same files
 //! and run the same scripts.
 
-use std::env::consts::ARCH;
 use std::path::Path;
 use std::process::Command;
 
@@ -22,7 +21,8 @@ pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Resu
     let version = package_version(release);
     let sizes = run(Command::new("find").arg(installed).args(["-type", "f", "-printf", "%s\n"]))?;
     let size: u64 = sizes.lines().filter_map(|size| size.parse::<u64>().ok()).sum();
-    let control = template.replace("{version}", &version).replace("{arch}", release.arch);
+    let control =
+        template.replace("{version}", &version).replace("{arch}", release.architecture.name());
     let control = control.replace("{kilobytes}", &size.div_ceil(1024).to_string());
 
     let dir = installed.join("DEBIAN");
@@ -33,7 +33,7 @@ pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Resu
     }
     publish(&dir)?;
 
-    let name = format!("raft-kv_{version}_{}.deb", release.arch);
+    let name = format!("raft-kv_{version}_{}.deb", release.architecture.name());
     let mut dpkg = Command::new("dpkg-deb");
     dpkg.env("SOURCE_DATE_EPOCH", &release.time).args(["--root-owner-group", "-Zxz"]);
     run(dpkg
@@ -53,10 +53,11 @@ pub fn rpm(
 ) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let version = package_version(release);
-    let name = format!("raft-kv-{version}-1.{ARCH}.rpm");
+    let cpu = release.architecture.cpu();
+    let name = format!("raft-kv-{version}-1.{cpu}.rpm");
 
     let mut rpmbuild = Command::new("rpmbuild");
-    rpmbuild.env("SOURCE_DATE_EPOCH", &release.time).args(["-bb", "--quiet"]);
+    rpmbuild.env("SOURCE_DATE_EPOCH", &release.time).args(["-bb", "--quiet", "--target", cpu]);
     for (name, value) in [
         ("version", version),
         ("tree", installed.display().to_string()),
@@ -80,8 +81,8 @@ fn package_version(release: &Release) -> String {
 
 /// Returns the oldest version of glibc with which a program runs. Fails if that version is newer
 /// than the promised version.
-pub fn needed_glibc(program: &Path) -> Result<String, String> {
-    oldest_glibc(&run(Command::new("objdump").arg("-p").arg(program))?)
+pub fn needed_glibc(release: &Release, program: &Path) -> Result<String, String> {
+    oldest_glibc(&run(release.architecture.tool("objdump").arg("-p").arg(program))?)
 }
 
 /// Implements [`needed_glibc`] on the output of `objdump -p`.

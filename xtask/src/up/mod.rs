@@ -121,7 +121,12 @@ mod tests {
     use super::*;
 
     fn refused(line: &str, part: &str) {
-        let workspace = Workspace { root: "r".into(), cache: "c".into(), target: "t".into() };
+        let workspace = Workspace {
+            root: "r".into(),
+            cache: "c".into(),
+            target: "t".into(),
+            ..Workspace::find().unwrap()
+        };
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let why = up(&workspace, &args).unwrap_err();
         assert!(why.contains(part), "{line}: {why}");

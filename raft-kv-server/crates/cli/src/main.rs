@@ -9,8 +9,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 const _: &str = env!(
     "JEMALLOC_SYS_WITH_MALLOC_CONF",
-    "run cargo in the repository: without jemalloc's settings in .cargo/config.toml, \
-     a member can exceed its --memory"
+    "without jemalloc's settings, a member can exceed its --memory; run cargo in the repository, or \
+     set JEMALLOC_SYS_WITH_MALLOC_CONF=narenas:1,dirty_decay_ms:200,background_thread:true"
 );
 
 fn main() -> std::process::ExitCode {

@@ -161,7 +161,9 @@ pub mod auth {
 /// ```
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
-    pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
+    pub use crate::backup::archive::read::{
+        ArchiveGap, ArchivePeriod, ArchiveSummary, list_archive, verify_archive,
+    };
     pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};
     pub use crate::backup::location::{BackupStream, Location};
     #[cfg(feature = "cloud-storage")]

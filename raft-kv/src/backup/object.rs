@@ -156,10 +156,11 @@ impl ObjectLocation {
                  storage\" in docs/src/operate/backup.md",
             ),
             _ => {
-                let why = format!(
-                    "{action} {self} failed; check the bucket, the endpoint and the credentials \
-                     ({cause})"
-                );
+                let suspects = match cause.contains("timed out") {
+                    true => "the network and the endpoint",
+                    false => "the bucket, the endpoint and the credentials",
+                };
+                let why = format!("{action} {self} failed; check {suspects} ({cause})");
                 BackupError::ObjectStorage { why }
             }
         }

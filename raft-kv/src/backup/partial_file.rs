@@ -117,7 +117,7 @@ impl PartialFile {
                 return Err(refused(
                     file,
                     format!(
-                        "it exists already; choose another name, or replace it with {}",
+                        "it already exists; choose another name, or replace it with {}",
                         Advice::Force
                     ),
                 ));

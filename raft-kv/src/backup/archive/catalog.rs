@@ -249,20 +249,26 @@ impl Catalog {
         (end.to.revision, end.made.max(full.made).saturating_mul(1000))
     }
 
+    /// The periods in which every revision can be restored, each as its first and its last file.
+    pub(crate) fn periods(&self) -> Vec<(ArchiveFile, ArchiveFile)> {
+        let mut periods: Vec<(ArchiveFile, ArchiveFile)> = Vec::new();
+        for &full in &self.fulls {
+            let reach = || self.run(full).last().copied().unwrap_or(full);
+            match periods.last_mut() {
+                Some((_, end)) if end.to >= full.to => {}
+                Some((_, end)) if end.to.revision >= full.to.revision => *end = reach(),
+                _ => periods.push((full, reach())),
+            }
+        }
+        periods
+    }
+
     /// The gaps in which no revision can be restored, each as the last file before it and the first
     /// file after it.
     pub(crate) fn gaps(&self) -> Vec<(ArchiveFile, ArchiveFile)> {
-        let mut gaps = Vec::new();
-        let mut end: Option<ArchiveFile> = None;
-        for full in &self.fulls {
-            match end {
-                Some(end) if end.to >= full.to => continue,
-                Some(end) if end.to.revision < full.to.revision => gaps.push((end, *full)),
-                _ => {}
-            }
-            end = Some(self.run(*full).last().copied().unwrap_or(*full));
-        }
-        gaps
+        let periods = self.periods();
+        let neighbors = periods.iter().zip(periods.iter().skip(1));
+        neighbors.map(|((_, end), (start, _))| (*end, *start)).collect()
     }
 
     /// Checks that the newest full backup and the changes after it reach the last file, and the end

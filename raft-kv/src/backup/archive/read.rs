@@ -74,15 +74,64 @@ pub struct ArchiveGap {
     pub before_made: SystemTime,
 }
 
+/// A period to which an archive can be restored, according to the names of its files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct ArchivePeriod {
+    /// The first revision that can be restored.
+    #[serde(rename = "from_revision")]
+    pub from: Revision,
+    /// The last revision that can be restored.
+    #[serde(rename = "revision")]
+    pub to: Revision,
+    /// The time of the first revision.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub begins: SystemTime,
+    /// The time of the period's last file. If nothing has changed since, later times can be
+    /// restored too.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub ends: SystemTime,
+}
+
+/// Returns the periods that the archive in `dir` covers, oldest first. There is more than one only
+/// if the archive has gaps.
+///
+/// This only lists the files, so it is quick and needs no key, but it cannot notice damage. Use
+/// [`verify_archive`] for that. It blocks, so async code must call it with `spawn_blocking`.
+///
+/// # Errors
+/// [`BackupError::Rejected`] if the directory contains no full backup.
+/// [`BackupError::ObjectStorage`] if the object storage fails.
+pub fn list_archive(dir: impl Into<Location>) -> Result<Vec<ArchivePeriod>, BackupError> {
+    let dir = &dir.into();
+    let catalog = Catalog::read(dir).map_err(|error| refuse_unreadable(dir, error))?;
+    if catalog.fulls.is_empty() {
+        return Err(refused(dir, "no archive with a full backup was found there"));
+    }
+
+    let period = |(first, last): (ArchiveFile, ArchiveFile)| ArchivePeriod {
+        from: first.to.revision,
+        to: last.to.revision,
+        begins: from_seconds(first.made),
+        ends: from_seconds(last.made.max(first.made)),
+    };
+    Ok(catalog.periods().into_iter().map(period).collect())
+}
+
 fn refused(dir: &Location, why: impl Into<String>) -> BackupError {
     Rejection::invalid(format!("archive {dir}"), why).into()
 }
 
-fn read(dir: &Location, key: Option<&BackupKey>) -> Result<Listing, BackupError> {
-    let listing = Listing::read(dir, key).map_err(|error| match error {
+/// A directory that cannot be listed is a wrong argument, rather than a failure of a member's disk.
+fn refuse_unreadable(dir: &Location, error: BackupError) -> BackupError {
+    match error {
         BackupError::Damaged(failed) | BackupError::Storage(failed) => refused(dir, failed.why),
         other => other,
-    })?;
+    }
+}
+
+fn read(dir: &Location, key: Option<&BackupKey>) -> Result<Listing, BackupError> {
+    let listing = Listing::read(dir, key).map_err(|error| refuse_unreadable(dir, error))?;
     if listing.catalog.is_empty() {
         return Err(refused(dir, "no backup and no archive was found there"));
     }

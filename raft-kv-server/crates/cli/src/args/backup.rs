@@ -25,6 +25,13 @@ pub enum BackupCommand {
     /// Tell the cluster that you have stopped its archiver permanently, which clears the
     /// backup-overdue alert
     RetireArchiver(ConnectArgs),
+    /// List the periods that can be restored from an archive. This reads only the names of its
+    /// files, so it is quick and needs no key
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Directory of the archive, or a URL such as s3://BUCKET/NAME
+        archive: PathBuf,
+    },
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
     /// Create the data directory of a new cluster from a backup, an archive or an etcd snapshot.

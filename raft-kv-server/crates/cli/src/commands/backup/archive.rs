@@ -1,10 +1,12 @@
-//! `backup archive`, and `backup verify` for an archive. This file handles only options and output;
-//! the `raft-kv` crate decides what is archived and when.
+//! `backup archive`, `backup ls`, and `backup verify` for an archive. This file handles only options
+//! and output; the `raft-kv` crate decides what is archived and when.
+
+use std::path::Path;
 
 use raft_kv::Revision;
 use raft_kv::backups::{
-    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason,
-    Location, verify_archive,
+    ArchiveEvent, ArchivePeriod, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey,
+    BackupSummary, FullReason, Location, list_archive, verify_archive,
 };
 use serde::Serialize;
 use tokio::task::spawn_blocking;
@@ -16,7 +18,7 @@ use crate::connect::{connect, connect_for_long, member_dir};
 use crate::failure::Failure;
 use crate::member_key;
 use crate::output::progress::{Measure, Progress};
-use crate::output::text::{Text, count, fields, size, timestamp};
+use crate::output::text::{Text, count, fields, size, table, timestamp};
 use crate::output::{Output, json};
 use crate::secret::read_backup_key;
 use crate::signals::Signals;
@@ -157,6 +159,22 @@ pub async fn verify(
     let verified = progress.during("verify", measure, verify).await;
     let report = verified.expect("verifying an archive does not panic")?;
     output.print(|| &report, || archive_text(&dir_name, &report))
+}
+
+/// Prints the periods that an archive covers.
+pub async fn list(dir: &Path, output: &mut Output) -> Result<(), Failure> {
+    let dir = location(dir)?;
+    let listed = spawn_blocking(move || list_archive(dir)).await;
+    let periods = listed.expect("listing an archive does not panic")?;
+
+    let row = |period: &ArchivePeriod| {
+        let revisions = format!("{} to {}", period.from, period.to);
+        [timestamp(period.begins).to_string(), timestamp(period.ends).to_string(), revisions]
+    };
+    output.print(
+        || json::list("periods", periods.iter()),
+        || table(["FROM", "TO", "REVISIONS"], periods.iter().map(row)),
+    )
 }
 
 fn archive_text(dir: &Location, found: &ArchiveSummary) -> Text {

@@ -42,6 +42,7 @@ pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
         BackupCommand::Create(args) => create(&args, output).await,
         BackupCommand::Archive(args) => archive::run(&args, output).await,
         BackupCommand::RetireArchiver(connection) => archive::retire(&connection, output).await,
+        BackupCommand::Ls { archive: dir } => archive::list(&dir, output).await,
         BackupCommand::Verify(args) => verify(args, output).await,
         BackupCommand::Restore(args) => run_restore(*args, output).await,
         BackupCommand::Export(args) => etcd_format::export(&args, output).await,

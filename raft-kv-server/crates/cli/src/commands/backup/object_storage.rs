@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
 use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use raft_kv::backups::{Location, ObjectLocation};
 
 use crate::failure::Failure;
@@ -17,6 +20,43 @@ use crate::failure::Failure;
 const RETRIES: usize = 5;
 /// No request is repeated after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A request fails if the server sends nothing for this long.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size up to which a request is sent well within [`SILENCE_TIMEOUT`], even on a slow link.
+const SMALL_REQUEST_BYTES: usize = 64 * 1024;
+/// The time for a larger request. It is enough for the parts of an upload at 100 kbit/s.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// Creates HTTP clients whose requests time out when no bytes move, rather than on a slow link.
+#[derive(Debug)]
+struct Connector;
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let connect = |options| ReqwestConnector::default().connect(&options);
+        let usual = options.clone().with_timeout_disabled().with_read_timeout(SILENCE_TIMEOUT);
+        let uploads = options.clone().with_timeout(UPLOAD_TIMEOUT);
+        Ok(HttpClient::new(Clients { usual: connect(usual)?, uploads: connect(uploads)? }))
+    }
+}
+
+/// A server is silent while it receives an upload, so uploads need a client without a read timeout.
+/// If an upload stops moving, the kernel closes its connection after 30 seconds, because `reqwest`
+/// sets `TCP_USER_TIMEOUT`.
+#[derive(Debug)]
+struct Clients {
+    usual: HttpClient,
+    uploads: HttpClient,
+}
+
+#[tonic::async_trait]
+impl HttpService for Clients {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_upload = request.body().content_length() > SMALL_REQUEST_BYTES;
+        let client = if is_upload { &self.uploads } else { &self.usual };
+        client.execute(request).await
+    }
+}
 
 /// The location of the URL `scheme://rest`. Makes no request.
 pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
@@ -45,16 +85,19 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
         "s3" => check_endpoint(AmazonS3Builder::from_env())?
             .with_bucket_name(bucket)
             .with_retry(retry)
+            .with_http_connector(Connector)
             .build()
             .map(shared),
         "gs" => GoogleCloudStorageBuilder::from_env()
             .with_bucket_name(bucket)
             .with_retry(retry)
+            .with_http_connector(Connector)
             .build()
             .map(shared),
         _ => MicrosoftAzureBuilder::from_env()
             .with_container_name(bucket)
             .with_retry(retry)
+            .with_http_connector(Connector)
             .build()
             .map(shared),
     };

@@ -116,6 +116,16 @@ fn check_manifests() -> Result<(), String> {
         return Err("the chart has no alerts".to_owned());
     }
 
+    // An archive in object storage needs no volume.
+    let backup = json!({
+        "keySecret": "my-key", "url": "s3://backups/a", "environmentSecret": "s3", "caConfigMap": "ca",
+    });
+    let in_storage = chart.render(&json!({ "backup": backup }), &[], "")?;
+    let archiver = find(&in_storage, "Deployment", None)?.to_string();
+    if !archiver.contains("s3://backups/a/data") || archiver.contains("persistentVolumeClaim") {
+        return Err(format!("the archiver does not write to object storage: {archiver}"));
+    }
+
     // Scaling down must render the job that removes members.
     find(&chart.render(&json!({ "replicaCount": 1 }), &objects, "")?, "Job", None)?;
 

@@ -37,12 +37,24 @@ storage:
   # Default: the cluster's default class. Prefer local SSDs: every write waits for the disk.
   storageClassName: null
 
-# A volume with all changes of the last days, from which any point in time can be restored.
+# An archive with all changes of the last days, from which any point in time can be restored.
 backup:
   # Secret whose key `key` has the encryption key, as created by `raft-kv backup key`. By default,
   # there are no backups.
   keySecret: ""
   keep: 14d
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+  # Object storage for the archive, such as s3://backups/production. By default, it is on a volume.
+  url: ""
+  # Secret with the provider's environment variables, such as AWS_REGION and AWS_ACCESS_KEY_ID.
+  environmentSecret: ""
+  # ConfigMap whose key `ca.crt` has the CAs that the provider's certificate is verified with. The
+  # image contains none, so this is required for HTTPS.
+  caConfigMap: ""
+  # The volume, if there is no `url`.
   size: 20Gi
   # Prefer storage that all machines can reach, on other disks than those of the members.
   storageClassName: null

@@ -45,7 +45,7 @@ Checks and tests
   check                    check the source rules (imports, links, mutations)
   fix                      format the code
   test                     format, source rules, lints, tests, the simulator, and real processes that are
-                           killed; the last line counts the steps: `N passed, N failed, N skipped`
+                           killed; the last line counts the tests: `N passed, N failed, N skipped`
      --ci                  also the slow tests, tests that need root or etcd, partitions, power cuts, and the
                            comparison with etcd's responses
      --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and

@@ -1,8 +1,10 @@
 //! `cargo xtask test`: the table of steps, and the loop that runs them and reports their results
 //! and times. Only a failed build stops the other steps, so that one run shows all failures.
 
+use std::cell::Cell;
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use test_kit::LOGS_VARIABLE;
@@ -31,15 +33,27 @@ enum Verdict {
 /// The result of a step. The error says why it has failed.
 type Outcome = Result<Verdict, String>;
 
-/// How many steps passed, failed and were skipped.
-#[derive(Clone, Copy, Default)]
-struct StepCounts {
+/// How many tests passed, failed and were skipped. A step that runs no test program counts as one
+/// test.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+struct Counts {
     passed: usize,
     failed: usize,
     skipped: usize,
 }
 
-impl StepCounts {
+impl Counts {
+    /// Adds up the lines with which test programs end, such as `test result: ok. 3 passed; 0 failed`.
+    /// Ignored tests do not count as skipped, because a later tier runs them.
+    fn of_test_output(output: &str) -> Self {
+        let results = || output.lines().filter(|line| line.starts_with("test result:"));
+        let sum = |word: &str| {
+            let number = |line: &str| line.split_once(word)?.0.rsplit(' ').next()?.parse().ok();
+            results().filter_map::<usize, _>(number).sum()
+        };
+        Self { passed: sum(" passed"), failed: sum(" failed"), skipped: 0 }
+    }
+
     fn is_success(self, tier: Tier) -> bool {
         self.failed == 0 && (self.skipped == 0 || tier < Tier::All)
     }
@@ -69,7 +83,7 @@ const TEST: &[Step] = &[
             // Make the cache unusable, so that a test that needs etcd fails even if Go is
             // installed.
             let no_cache = "/dev/null/a test that needs etcd must be marked as ignored";
-            succeeds(run.cargo_test()?.env("RAFT_KV_CACHE", no_cache))
+            run.count_tests(run.cargo_test()?.env("RAFT_KV_CACHE", no_cache))
         }
         filter => run.filtered_tests(filter),
     }),
@@ -80,7 +94,7 @@ const CI: &[Step] = &[
     // compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
         let mut command = builds::cargo_test(run.workspace, run.tier);
-        succeeds(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
+        run.count_tests(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The simulator's own tests already cover the seeds below 12.
     Step("simulator, 24 seeds", &[], |run| {
@@ -109,7 +123,7 @@ const CI: &[Step] = &[
         |run| {
             eprintln!("building etcd, unless the cache has it");
             test_kit::etcdctl()?;
-            succeeds(run.cargo_test()?.args(["--ignored", run.filter]))
+            run.count_tests(run.cargo_test()?.args(["--ignored", run.filter]))
         },
     ),
     Step(
@@ -121,7 +135,7 @@ const CI: &[Step] = &[
         },
     ),
     Step("the guides for the first start and for backups", setup::GUIDES, |run| {
-        run.guides(&["quickstart", "backup"])
+        run.guides(&["README", "quickstart", "backup"])
     }),
     Step("responses of etcd and raft-kv to 10,000 requests", &[&GO], |run| {
         run.against_shipped("differential", &["--requests=10000"])
@@ -302,8 +316,8 @@ pub fn test(workspace: &Workspace, args: &[String]) -> Result<(), String> {
         .map(|path| std::fs::canonicalize(path).map_err(files::at(path.as_ref())))
         .transpose()?;
     let (tier, steps) = select(&arguments)?;
-    let run =
-        Run { workspace, tier, binary, filter: arguments.value("--filter").unwrap_or_default() };
+    let filter = arguments.value("--filter").unwrap_or_default();
+    let run = Run { workspace, tier, binary, filter, tests: Cell::default() };
 
     let mut needs = setup::BUILD.to_vec();
     needs.extend((tier == Tier::All).then_some(&PROTOC));
@@ -313,7 +327,7 @@ pub fn test(workspace: &Workspace, args: &[String]) -> Result<(), String> {
     setup::install(&needs)?;
     eprintln!("build cache: {}", workspace.target.display());
 
-    let (mut counts, mut lines, mut is_built) = (StepCounts::default(), vec![], true);
+    let (mut counts, mut lines, mut is_built) = (Counts::default(), vec![], true);
     for (number, Step(name, needs, action)) in steps.iter().enumerate() {
         eprintln!("\n== [{}/{}] {name}", number + 1, steps.len());
         let started = Instant::now();
@@ -324,12 +338,17 @@ pub fn test(workspace: &Workspace, args: &[String]) -> Result<(), String> {
         };
         is_built &= !(name.starts_with(BUILD) && outcome.is_err());
 
-        let (count, word, detail) = match outcome {
-            Ok(Verdict::Passed) => (&mut counts.passed, "ok", String::new()),
-            Ok(Verdict::Skipped(why)) => (&mut counts.skipped, "skipped", format!(": {why}")),
-            Err(why) => (&mut counts.failed, "FAILED", format!(": {why}")),
+        let tests = run.tests.take();
+        counts.passed += tests.passed.max(matches!(outcome, Ok(Verdict::Passed)).into());
+        counts.failed += tests.failed.max(outcome.is_err().into());
+        counts.skipped += usize::from(matches!(outcome, Ok(Verdict::Skipped(_))));
+
+        let (word, detail) = match outcome {
+            Ok(Verdict::Passed) if tests.passed > 0 => ("ok", format!(": {} tests", tests.passed)),
+            Ok(Verdict::Passed) => ("ok", String::new()),
+            Ok(Verdict::Skipped(why)) => ("skipped", format!(": {why}")),
+            Err(why) => ("FAILED", format!(": {why}")),
         };
-        *count += 1;
         let line = format!("{word:8} {:7.1} s  {name}{detail}", started.elapsed().as_secs_f64());
         eprintln!("== {line}");
         lines.push(line);
@@ -385,6 +404,8 @@ struct Run<'a> {
     binary: Option<PathBuf>,
     /// Only tests with this in their name are run.
     filter: &'a str,
+    /// The tests that the current step has run.
+    tests: Cell<Counts>,
 }
 
 impl Run<'_> {
@@ -429,6 +450,23 @@ impl Run<'_> {
         Ok(command)
     }
 
+    /// Runs test programs, shows their output, and counts their tests.
+    fn count_tests(&self, command: &mut Command) -> Outcome {
+        let failed = |error: io::Error| format!("cargo: {error}");
+        let mut cargo = command.stdout(Stdio::piped()).spawn().map_err(failed)?;
+
+        let mut output = String::new();
+        for line in BufReader::new(cargo.stdout.take().expect("stdout is piped")).split(b'\n') {
+            let line = String::from_utf8_lossy(&line.map_err(failed)?).into_owned() + "\n";
+            print!("{line}");
+            output += &line;
+        }
+        self.tests.set(Counts::of_test_output(&output));
+
+        let has_passed = cargo.wait().map_err(failed)?.success();
+        if has_passed { Ok(Verdict::Passed) } else { Err("the details are above".to_owned()) }
+    }
+
     /// Runs the tests with `filter` in their name, even if they are marked as ignored.
     fn filtered_tests(&self, filter: &str) -> Outcome {
         // Cargo succeeds if a misspelled filter selects nothing.
@@ -436,7 +474,7 @@ impl Run<'_> {
         if !listed.contains(": test") {
             return Err(format!("no test has {filter:?} in its name"));
         }
-        succeeds(self.cargo_test()?.args(["--include-ignored", filter]))
+        self.count_tests(self.cargo_test()?.args(["--include-ignored", filter]))
     }
 
     /// Checks that the shipped binary has no test hooks. As a control, the same search must find
@@ -541,11 +579,19 @@ mod tests {
     }
 
     #[test]
+    fn the_tests_of_all_programs_are_counted() {
+        let output = "test result: ok. 12 passed; 0 failed; 3 ignored\n\
+                      a test says that 5 passed\n\
+                      test result: FAILED. 1 passed; 2 failed; 0 ignored\n";
+        assert_eq!(Counts::of_test_output(output), Counts { passed: 13, failed: 2, skipped: 0 });
+    }
+
+    #[test]
     fn a_skipped_step_fails_only_the_last_tier() {
-        let passed = StepCounts { passed: 1, ..StepCounts::default() };
-        let skipped = StepCounts { skipped: 1, ..passed };
+        let passed = Counts { passed: 1, ..Counts::default() };
+        let skipped = Counts { skipped: 1, ..passed };
         assert!(passed.is_success(Tier::All));
         assert!(skipped.is_success(Tier::Ci) && !skipped.is_success(Tier::All));
-        assert!(!StepCounts { failed: 1, ..passed }.is_success(Tier::Test));
+        assert!(!Counts { failed: 1, ..passed }.is_success(Tier::Test));
     }
 }

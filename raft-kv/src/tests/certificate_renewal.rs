@@ -90,7 +90,6 @@ async fn a_renewing_client_survives_root_rotations() {
 
 /// After a key compromise, the old certificate is rejected at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn a_client_uses_its_renewed_certificate_at_once() {
     through_rotations(&["a"], 1, 60, true).await.unwrap();
 }

@@ -37,7 +37,6 @@ async fn wait_for_tasks(node: &Node, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
     let mut cluster = testing::cluster(3).await.unwrap();
     let start =

@@ -156,7 +156,6 @@ const DAMAGES: [Damage; 11] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn a_damaged_member_repairs_itself() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(temp_dir.path(), &["a", "b", "c"]).await;

@@ -186,7 +186,6 @@ fn backup_uses_key(member: &Member, dir: &Path, key: &DataKey) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn one_command_takes_the_cluster_back() {
     let (temp_dir, mut members) = cluster_of(3);
     let temp_dir = temp_dir.path();

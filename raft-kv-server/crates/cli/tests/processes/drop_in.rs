@@ -268,7 +268,6 @@ fn transports_and_limits_are_those_of_the_options() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn force_new_cluster_continues_with_one_member() {
     let (temp_dir, mut members) = cluster_of(2);
     members[0].put("key", "value");

@@ -23,7 +23,6 @@ fn revision(response: &CommandOutput) -> String {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_bad_change_is_found_and_undone() {
     let (temp_dir, members) = cluster_of(2);
     let (one, two) = (&members[0], &members[1]);

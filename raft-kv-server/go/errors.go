@@ -30,7 +30,7 @@ var (
 	// ErrNotFound means that the object, task or worker does not exist.
 	ErrNotFound = errors.New("not found")
 	// ErrExists means that the ID or the name is in use.
-	ErrExists = errors.New("exists already")
+	ErrExists = errors.New("already exists")
 	// ErrConflict means that the object was changed since it was read. Read it again.
 	ErrConflict = errors.New("version conflict")
 	// ErrFenced means that the write comes from a former leader.

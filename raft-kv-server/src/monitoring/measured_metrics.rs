@@ -21,10 +21,9 @@ const SLOW_READ: f64 = 0.512;
 
 /// The metrics of the member `own`.
 pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMetrics) {
-    let help = "Write requests of this member's clients that wait for their result";
+    let help = "Number of client writes on this member that are waiting for their result";
     gauge(registry, "etcd_server_proposals_pending", help, metrics.proposals.pending);
-    let help =
-        "Write requests of this member's clients that timed out, or whose outcome is unknown";
+    let help = "Number of client writes on this member that timed out or had an unknown outcome";
     counter(registry, "etcd_server_proposals_failed", help, metrics.proposals.failed);
 
     let slow = metrics.stages.apply.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_APPLY);
@@ -37,12 +36,12 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     for (name, help, histogram) in [
         (
             "raft_kv_request_queue_duration_seconds",
-            "Time from the arrival of a request at this member until it is handled",
+            "Time that a request waits on this member before it is processed",
             &metrics.stages.queue,
         ),
         (
             "etcd_disk_wal_fsync_duration_seconds",
-            "Time to write a group of entries to the Raft log and sync it",
+            "Latency of writing and syncing a batch of Raft log entries",
             &metrics.stages.log_sync,
         ),
         (
@@ -58,7 +57,7 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
         ),
         (
             "etcd_disk_backend_commit_duration_seconds",
-            "Time to write a batch of changes to the state; long if the disk can't keep up",
+            "Latency of writing a batch to the state database; rises if the disk cannot keep up",
             &metrics.state.write,
         ),
         (
@@ -72,8 +71,7 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
 
     peers(registry, own, &metrics.peers);
     if let Some(expires) = metrics.ca_expires {
-        let help =
-            "Time when the first certificate of the cluster's CA expires, in seconds since 1970";
+        let help = "Unix time of the earliest expiry among the certificates of the cluster's CA";
         gauge(registry, "raft_kv_ca_expiry_timestamp_seconds", help, to_seconds(expires));
         gauge(
             registry,
@@ -83,14 +81,14 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
         );
         let newest = metrics.points.iter().max().map_or(0, |created| to_seconds(*created));
         let help =
-            "Time when the newest rollback point was created, in seconds since 1970; 0 for none";
+            "Unix time at which the newest rollback point was created, or 0 if there is none";
         gauge(registry, "raft_kv_rollback_point_created_timestamp_seconds", help, newest);
     }
 }
 
 fn events(registry: &mut Registry, MemberMetrics { stages, counts, .. }: &MemberMetrics) {
     let slow = stages.read_index.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_READ);
-    let help = "Number of groups of linearizable reads that waited longer than 512 ms";
+    let help = "Number of batches of linearizable reads that waited longer than 512 ms";
     counter(registry, "etcd_server_slow_read_indexes", help, slow.map(|(_, count)| count).sum());
 
     for (name, help, count) in [
@@ -98,12 +96,12 @@ fn events(registry: &mut Registry, MemberMetrics { stages, counts, .. }: &Member
         ("etcd_mvcc_delete", "Number of keys that this member has deleted", &counts.deletes),
         (
             "etcd_server_read_indexes_failed",
-            "Number of groups of linearizable reads that have failed",
+            "Number of batches of linearizable reads that failed",
             &counts.failed_reads,
         ),
         (
             "etcd_server_heartbeat_send_failures",
-            "How often the leader was too busy to send a heartbeat in time",
+            "Number of heartbeats that the leader sent late because it was overloaded",
             &counts.late_heartbeats,
         ),
     ] {

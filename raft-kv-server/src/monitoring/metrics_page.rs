@@ -91,7 +91,12 @@ pub(super) fn response(page: String) -> Response {
 
 /// The member's memory limit, and the size and the use of each share of it.
 fn memory(registry: &mut Registry, limit: Memory, shares: &[MemoryUse]) {
-    gauge(registry, "raft_kv_memory_limit_bytes", "The member's setting `memory`", limit.0);
+    gauge(
+        registry,
+        "raft_kv_memory_limit_bytes",
+        "The member's memory limit, from the `memory` setting",
+        limit.0,
+    );
 
     let series = |usage: &MemoryUse, bytes: usize| {
         ([("share", usage.share.name())], ConstGauge::new(bytes as u64))
@@ -139,14 +144,14 @@ fn fleet(registry: &mut Registry, counts: &ObjectCounts) {
 
     let tasks = TaskState::ALL
         .map(|state| by_state(state.as_str(), counts.tasks.get(&state).copied().unwrap_or(0)));
-    let help = "Tasks by observed state; only on the leader";
+    let help = "Number of tasks by observed state; reported only by the leader";
     registry.register("raft_kv_tasks", help, Labeled(tasks.into()));
 
-    let help = "Slots of services that lack a running task; only on the leader";
+    let help = "Number of service slots without a running task; reported only by the leader";
     gauge(registry, "raft_kv_tasks_missing", help, counts.missing_tasks());
 
     let workers = WorkerState::ALL.map(|state| by_state(state.as_str(), counts.workers_in(state)));
-    let help = "Workers by state; only on the leader";
+    let help = "Number of workers by state; reported only by the leader";
     registry.register("raft_kv_workers", help, Labeled(workers.into()));
 }
 
@@ -171,7 +176,12 @@ fn rotation_metrics(registry: &mut Registry, rotation: Option<(RotationPhase, us
     gauge(registry, "raft_kv_ca_rotation_phase", help, phase);
 
     let pending = rotation.map_or(0, |(_, pending)| pending);
-    gauge(registry, "raft_kv_ca_pending_nodes", "Nodes that the root rotation waits for", pending);
+    gauge(
+        registry,
+        "raft_kv_ca_pending_nodes",
+        "Number of nodes that the CA rotation is waiting for",
+        pending,
+    );
 }
 
 /// The size of the data, the quota, and the disk space.
@@ -181,7 +191,8 @@ fn storage(registry: &mut Registry, info: &Info) {
     let live = info.usage.bytes;
     let help = "Size of all live keys and values in bytes, to which the quota applies";
     gauge(registry, "etcd_mvcc_db_total_size_in_bytes", help, live);
-    let help = "The same size, because there is nothing to defragment";
+    let help =
+        "Equal to `etcd_mvcc_db_total_size_in_bytes`, because raft-kv needs no defragmentation";
     gauge(registry, "etcd_mvcc_db_total_size_in_use_in_bytes", help, live);
     let help = "Size of the state on disk in bytes, including old versions";
     gauge(registry, "raft_kv_state_bytes", help, info.state_bytes);
@@ -210,7 +221,7 @@ fn member(registry: &mut Registry, info: &Info) {
     storage(registry, info);
     job(registry, info.job.as_ref());
 
-    let help = "Time of the data in the last backup, in seconds since 1970; 0 if there is none";
+    let help = "Unix time of the data in the last backup, or 0 if there is no backup";
     let last_backup = info.backups.last.map_or(0, to_seconds);
     gauge(registry, "raft_kv_last_backup_timestamp_seconds", help, last_backup);
 
@@ -218,7 +229,7 @@ fn member(registry: &mut Registry, info: &Info) {
     gauge(registry, "etcd_debugging_mvcc_current_revision", help, info.revision);
     let help = "The oldest readable revision";
     gauge(registry, "etcd_debugging_mvcc_compact_revision", help, info.compacted);
-    let help = "Number of watchers, including a few of the member itself";
+    let help = "Number of watchers, including a few that the member uses internally";
     gauge(registry, "etcd_debugging_mvcc_watcher_total", help, info.watchers);
 
     let id = info.member.to_string();
@@ -248,7 +259,7 @@ fn member(registry: &mut Registry, info: &Info) {
     let help =
         "The epoch of the cluster: 1, plus one for each restore or recovery from quorum loss";
     gauge(registry, "raft_kv_epoch", help, info.epoch);
-    let help = "Expiry time of this member's certificate, in seconds since 1970";
+    let help = "Unix time at which this member's certificate expires";
     gauge(
         registry,
         "raft_kv_certificate_expiry_timestamp_seconds",
@@ -256,7 +267,7 @@ fn member(registry: &mut Registry, info: &Info) {
         to_seconds(info.certificate_expires),
     );
 
-    let help = "Time of the last complete scrub without damage, in seconds since 1970; 0 for none";
+    let help = "Unix time of the last scrub that found no corruption, or 0 if there was none";
     gauge(
         registry,
         "raft_kv_scrub_completed_timestamp_seconds",
@@ -272,26 +283,26 @@ fn member(registry: &mut Registry, info: &Info) {
     counter(
         registry,
         "raft_kv_scrub_rounds",
-        "Number of complete scrubs since the start",
+        "Number of scrubs completed since the member started",
         info.scrub.rounds,
     );
     counter(
         registry,
         "raft_kv_scrub_problems",
-        "Number of damaged places found since the start",
+        "Number of corruptions that scrubs have found since the member started",
         info.scrub.problems,
     );
 }
 
 /// Snapshots between members. These metrics exist even while this member has no state yet.
 fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
-    let help = "Number of checkpoints created for sending snapshots since the start";
+    let help = "Number of checkpoints created in order to send snapshots";
     counter(registry, "raft_kv_snapshot_checkpoints", help, counts.made);
-    let help = "Bytes of snapshots sent since the start";
+    let help = "Snapshot bytes sent since the member started";
     counter(registry, "raft_kv_snapshot_sent_bytes", help, counts.sent);
-    let help = "Bytes of snapshots received since the start";
+    let help = "Snapshot bytes received since the member started";
     counter(registry, "raft_kv_snapshot_received_bytes", help, counts.received);
-    let help = "Bytes of snapshots that were reused from an interrupted transfer";
+    let help = "Snapshot bytes that were reused from an interrupted transfer";
     counter(registry, "raft_kv_snapshot_reused_bytes", help, counts.reused);
 
     for (name, help, all) in [
@@ -306,11 +317,16 @@ fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
         let (done, bytes) = all
             .iter()
             .fold((0, 0), |(done, bytes), transfer| (done + transfer.done, bytes + transfer.bytes));
-        gauge(registry, format!("{name}_bytes"), "Total size of these snapshots in bytes", bytes);
+        gauge(
+            registry,
+            format!("{name}_bytes"),
+            "Total size of the snapshots in transit, in bytes",
+            bytes,
+        );
         gauge(
             registry,
             format!("{name}_done_bytes"),
-            "Bytes of these snapshots that have been transferred",
+            "Bytes of the snapshots in transit that have already been transferred",
             done,
         );
     }
@@ -342,13 +358,13 @@ fn process(registry: &mut Registry, has_leader: bool) {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     if let (Some(user), Some(system)) = (stat_field(&stat, 14), stat_field(&stat, 15)) {
         let used = ConstCounter::new((user + system) as f64 / TICKS_PER_SECOND);
-        registry.register("process_cpu_seconds", "Processor time used in seconds", used);
+        registry.register("process_cpu_seconds", "CPU time used, in seconds", used);
     }
 
     let system = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<i64>().ok());
     if let (Some(boot), Some(started)) = (boot, stat_field(&stat, 22)) {
-        let help = "Start time of the process in seconds since 1970";
+        let help = "Unix time at which the process started";
         let started = boot + (started as f64 / TICKS_PER_SECOND) as i64;
         gauge(registry, "process_start_time_seconds", help, started);
     }
@@ -357,7 +373,7 @@ fn process(registry: &mut Registry, has_leader: bool) {
         gauge(registry, "process_open_fds", "Number of open file descriptors", files.count());
     }
     if let Some(limit) = getrlimit(Resource::Nofile).current {
-        gauge(registry, "process_max_fds", "Highest number of open file descriptors", limit);
+        gauge(registry, "process_max_fds", "Limit on the number of open file descriptors", limit);
     }
 }
 

@@ -201,10 +201,8 @@ impl Election {
 
     async fn first_key(&self, request: RangeRequest) -> Result<Reply<Option<KeyValue>>, Error> {
         let send = |client: Client, request| async move { client.range(request).await };
-        Ok(self
-            .with_current_auth(request, send)
-            .await?
-            .map(|response| response.kvs.into_iter().next()))
+        let reply = self.with_current_auth(request, send).await?;
+        Ok(reply.map(|response| response.kvs.into_iter().next()))
     }
 
     async fn watch_after(&self, read: Header, request: WatchRequest) -> Result<Watch, Error> {

@@ -81,9 +81,7 @@ impl Client {
     /// Only the [common errors](Self#errors) for reads. Cancel safe.
     pub async fn leases(&self) -> Result<Reply<Vec<(LeaseId, Duration)>>, Error> {
         let in_seconds = |(id, ttl)| (id, Duration::from_secs(ttl));
-        Ok(self
-            .send(call::Leases)
-            .await?
-            .map(|leases| leases.into_iter().map(in_seconds).collect()))
+        let reply = self.send(call::Leases).await?;
+        Ok(reply.map(|leases| leases.into_iter().map(in_seconds).collect()))
     }
 }

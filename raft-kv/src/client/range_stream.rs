@@ -114,7 +114,7 @@ impl RangeStream {
                     limit = (limit / 8).max(1);
                 }
                 answered => {
-                    return answered.map(|Reply { body: found, .. }| (found.kvs, found.more));
+                    return answered.map(|reply| (reply.body.kvs, reply.body.more));
                 }
             }
         }

@@ -175,8 +175,7 @@ impl Client {
         secrets: SecretRollback,
     ) -> Result<Header, Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
-        let Reply { header, body: () } =
-            client.send(call::RollbackCheck { point: point.to_owned(), prefix, secrets }).await?;
-        Ok(header)
+        let check = call::RollbackCheck { point: point.to_owned(), prefix, secrets };
+        Ok(client.send(check).await?.header)
     }
 }

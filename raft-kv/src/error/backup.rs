@@ -19,7 +19,7 @@ use raft_kv_types::error::{Error, Rejection, StorageFailure};
 #[non_exhaustive]
 pub enum BackupError {
     /// The request is invalid or not allowed. For example, the key is missing or wrong, the file is
-    /// not a backup, or the destination exists already. Repeating the request does not help.
+    /// not a backup, or the destination already exists. Repeating the request does not help.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// A backup is damaged or truncated, or an archive lacks some of its files. Use another copy.

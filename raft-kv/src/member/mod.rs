@@ -1,5 +1,5 @@
-//! A running member: its identity and data directory, its proposals and reads, and its connections
-//! to the other members.
+//! What a member owns: its settings, memory, data directory and health, and its connections to the
+//! other members. `context` gives the rest of the crate access to them.
 
 pub(crate) mod client_endpoint;
 pub(crate) mod clock;

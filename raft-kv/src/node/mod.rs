@@ -1,4 +1,4 @@
-//! A running member: its status and its shutdown. The module `start` starts it.
+//! The handle of a running member: its status and its shutdown. The module `start` starts it.
 
 pub(crate) mod exit_guard;
 

@@ -102,7 +102,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Aborted,
             "[this write comes from the leader of term 1",
         ),
-        (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
+        (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a already exists"),
         (Rejection::ObjectNotFound { what: "a".into() }, NotFound, "[there is no a"),
         (
             Rejection::NameTaken { kind: "service".into(), name: "a".into() },

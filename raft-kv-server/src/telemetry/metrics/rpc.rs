@@ -122,7 +122,7 @@ impl RpcMetrics {
         registry.register("grpc_server_started", help, families.started.clone());
         let help = "Number of completed RPCs by service, method and code";
         registry.register("grpc_server_handled", help, families.handled.clone());
-        let help = "Time until the response of an RPC was complete";
+        let help = "Latency of RPCs, until the response is complete";
         registry.register("grpc_server_handling_seconds", help, families.handling.clone());
         let help = "Bytes received from gRPC clients";
         registry.register(

@@ -1,4 +1,5 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits that several modules of this crate share, and those of the crates below it. A limit
+//! that only one module needs is defined in that module.
 
 use std::time::Duration;
 

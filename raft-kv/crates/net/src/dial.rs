@@ -429,14 +429,9 @@ impl MemberConnection {
             Err(errors) => errors,
         };
 
-        let reason = |(endpoint, error): (&String, &Error)| match error {
-            Error::NotDone(why) => format!("{endpoint}: {why}"),
-            error => format!("{endpoint}: {error}"),
-        };
-        let reasons: Vec<String> = endpoints.iter().zip(&errors).map(reason).collect();
         let why = format!(
             "no endpoint could be reached ({}); members listen on UDP, by default on port 2380",
-            reasons.join("; ")
+            describe_failures(endpoints, &errors)
         );
 
         // Prefer a manager's rejection to a failed handshake, because it says more.
@@ -633,4 +628,35 @@ pub(crate) async fn without_certificate(
 ) -> Result<MemberConnection, Error> {
     MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting))
         .await
+}
+
+/// Says why each endpoint has failed. Endpoints with the same reason are listed together, so that
+/// its advice appears only once.
+fn describe_failures(endpoints: &[String], errors: &[Error]) -> String {
+    let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
+    for (endpoint, error) in endpoints.iter().zip(errors) {
+        let reason = match error {
+            Error::NotDone(why) => why.to_string(),
+            error => error.to_string(),
+        };
+        match groups.iter_mut().find(|(_, known)| *known == reason) {
+            Some((group, _)) => group.push(endpoint),
+            None => groups.push((vec![endpoint], reason)),
+        }
+    }
+
+    let described = groups.iter().map(|(group, reason)| format!("{}: {reason}", group.join(", ")));
+    described.collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_with_the_same_failure_share_its_advice() {
+        let endpoints = ["a:1", "b:1", "c:1"].map(String::from);
+        let errors = ["silent", "unknown host", "silent"].map(|why| unreachable(why.to_owned()));
+        assert_eq!(describe_failures(&endpoints, &errors), "a:1, c:1: silent; b:1: unknown host");
+    }
 }

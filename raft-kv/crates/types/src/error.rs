@@ -382,8 +382,8 @@ pub enum Rejection {
         /// The requested lease.
         id: LeaseId,
     },
-    /// A lease with this ID exists already.
-    #[error("lease {id:x} exists already; use another ID, or 0 to have one assigned")]
+    /// A lease with this ID already exists.
+    #[error("lease {id:x} already exists; use another ID, or 0 to have one assigned")]
     LeaseExists {
         /// The requested lease.
         id: LeaseId,
@@ -491,8 +491,8 @@ pub enum Rejection {
     },
     /// The node has been removed from the cluster, and cannot return with a new certificate.
     #[error(
-        "certificate rejected: this node was removed from the cluster; it must join again, a \
-         member with an empty data directory"
+        "certificate rejected: this node was removed from the cluster; it must join again, and if \
+         it is a member, with an empty data directory"
     )]
     NodeRemoved,
     /// The worker has missed the rotation after a key compromise. It gets no certificate until an
@@ -570,8 +570,8 @@ pub enum Rejection {
         /// The current version.
         stored: Revision,
     },
-    /// The object exists already.
-    #[error("{what} exists already; choose another ID, or update the existing one")]
+    /// The object already exists.
+    #[error("{what} already exists; choose another ID, or update the existing one")]
     Exists {
         /// The object.
         what: String,
@@ -640,8 +640,8 @@ pub enum Rejection {
     },
     /// A newer session of the same node has replaced this one.
     #[error(
-        "this session was replaced by a newer one of the same node; two workers may be using the \
-         same certificate"
+        "this session was replaced by a newer session of the same node; two workers may be using \
+         the same certificate"
     )]
     SessionReplaced,
     /// The member has the maximum number of worker sessions.
@@ -912,8 +912,8 @@ pub enum AuthRejection {
          and a permission must cover at least one key"
     )]
     InvalidAuthManagement,
-    /// A user with this name exists already.
-    #[error("a user with this name exists already")]
+    /// A user with this name already exists.
+    #[error("a user with this name already exists")]
     UserExists,
     /// No user has this name.
     #[error("no user has this name")]
@@ -921,8 +921,8 @@ pub enum AuthRejection {
     /// The user name is empty.
     #[error("the user name is empty")]
     UserEmpty,
-    /// A role with this name exists already.
-    #[error("a role with this name exists already")]
+    /// A role with this name already exists.
+    #[error("a role with this name already exists")]
     RoleExists,
     /// No role has this name.
     #[error("no role has this name")]

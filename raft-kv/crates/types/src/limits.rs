@@ -1,5 +1,5 @@
 //! The limits that several crates enforce. A limit that only one crate enforces is defined in that
-//! crate's `limits.rs`.
+//! crate.
 
 use std::time::Duration;
 

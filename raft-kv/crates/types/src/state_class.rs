@@ -94,20 +94,21 @@ listed! {
         DeleteRange = "delete of a range",
         /// Versions that a rollback point needs are kept.
         Compaction = "compaction",
-        /// Lack of space never stops fences, alerts, workers, their sessions, or changes of
-        /// existing tasks.
+        /// Even if the quota is exceeded, the cluster accepts changes to fences, alerts, workers,
+        /// their sessions, and existing tasks.
         Quota = "quota",
         /// Only changes to keys are shown; nothing else creates a revision.
         History = "history and diff",
-        /// As for the history.
+        /// A watch reports the same changes as the history.
         Watch = "watch",
         /// Secrets can only be restored with the backup's key.
         Backup = "backup",
         /// Only full backups contain rollback points and the responses kept for retries.
         Archive = "archive",
-        /// Leases get their full time to live. Fences must be acquired again.
+        /// Every lease restarts with its full TTL, and fences must be acquired again.
         Restore = "restore",
-        /// As for a restore, but rollback points stay if their revision was certainly committed.
+        /// A recovery acts like a restore, but keeps the rollback points whose revision is known to
+        /// be committed.
         Recover = "recover",
     }
 }
@@ -115,27 +116,27 @@ listed! {
 listed! {
     /// The effect of an [`Operation`] on a [`StateClass`].
     Effect {
-        /// It returns to an earlier state.
+        /// The state returns to an earlier version.
         Reverted = "reverted",
-        /// It stays as it is.
+        /// The state is not changed.
         Kept = "kept",
         /// The operation fails, and changes nothing.
         Rejected = "rejected",
-        /// It is removed.
+        /// The state is deleted.
         Deleted = "deleted",
-        /// Its keys count towards the quota.
+        /// The keys count towards the quota.
         Counted = "counted",
-        /// The changes of its keys are reported.
+        /// Changes to the keys are reported.
         Shown = "shown",
-        /// The copy contains it.
+        /// The backup or archive contains the state.
         Copied = "copied",
-        /// It is rebuilt from a full backup and the changes of keys.
+        /// The state is rebuilt from a full backup and the archived changes.
         Replayed = "replayed",
-        /// It is kept, but all earlier fences become invalid.
+        /// The state is kept, but all earlier fences become invalid.
         Closed = "closed",
-        /// It is replaced by the new cluster's own state.
+        /// The new cluster replaces the state with its own.
         Replaced = "replaced",
-        /// The operation does not see it.
+        /// The operation does not apply to this class.
         Omitted = "–",
     }
 }

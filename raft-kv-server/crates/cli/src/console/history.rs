@@ -15,7 +15,7 @@ use raft_kv::{KeyRange, Reply, Revision};
 
 use super::changes::{Authors, MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
-use super::html::{HISTORY, hidden, input, link};
+use super::html::{HISTORY, hidden, input, link, text, time};
 use crate::args::parse_past;
 use crate::commands::rollback_target::{RevertedAuthors, Target};
 use crate::failure::Failure;
@@ -298,9 +298,15 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     }
     changes.sort_by(|one, other| one.key.cmp(&other.key));
 
+    let mut points = console.client.points().await?.body.points;
+    points.retain(|point| point.revision == revision.saturating_sub(1));
+
     let is_changing = !fields.text("changing").is_empty();
     Ok(html! {
         h1 { "Roll back " (scope.name()) }
+        @for point in &points {
+            p { "The target is the rollback point " strong { (text(&point.name)) } ", created " (time(point.created)) "." }
+        }
         p { "This reverts revision " (revision) " and all later changes to these keys." }
         (kept_notice(kept))
         @if is_changing {

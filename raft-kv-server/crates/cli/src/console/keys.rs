@@ -288,7 +288,7 @@ async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i6
         console.client.clone().with_reason(form.text("reason")).txn(request).await?;
 
     let why = match revision {
-        0 => "the key exists already, so nothing was changed",
+        0 => "the key already exists, so nothing was changed",
         _ => "the key has changed since you opened it, so nothing was changed; open it again",
     };
     if response.succeeded { Ok(header.revision) } else { Err(Failure::rejected(why)) }

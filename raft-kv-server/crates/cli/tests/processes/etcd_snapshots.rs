@@ -114,7 +114,7 @@ fn export(member: &Member, dir: &Path) -> PathBuf {
     let args =
         ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
     raft_kv(&args).assert_success();
-    raft_kv(&args).assert_fails(1, &["exists already"]);
+    raft_kv(&args).assert_fails(1, &["already exists"]);
     assert!(!dir.join("export.db.part.d").exists());
     // Nobody without the key can forge a backup.
     raft_kv(&["backup", "verify", path_str(&snapshot), "--key-file", path_str(&key)])

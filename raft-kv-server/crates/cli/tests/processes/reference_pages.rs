@@ -440,9 +440,9 @@ fn items(source: &str) -> Vec<Item> {
 fn errors() {
     let mut page = String::from(
         "# Errors\n\n\
-         An error says what to do next. `{…}` stands for a value. *exit* is the exit code of \
-         `raft-kv`, and\n\
-         *gRPC* is the code and the text that clients of the etcd API receive.\n",
+         Errors are grouped by what they mean for the request. In a message, `{…}` stands for a\n\
+         value. The column *exit* gives the exit code of `raft-kv`, and *gRPC* gives the status\n\
+         code and the message that clients of the etcd API receive.\n",
     );
     let items = items(ERRORS);
     let doc = |code: &str| &items.iter().find(|item| item.code.contains(code)).expect(code).doc;

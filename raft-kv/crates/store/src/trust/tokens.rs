@@ -58,7 +58,7 @@ pub(super) fn create(
     if token(batch.view(), id)?.is_some() {
         return Err(Rejection::invalid(
             "token ID",
-            format!("a token with the ID {id:?} exists already"),
+            format!("a token with the ID {id:?} already exists"),
         )
         .into());
     }

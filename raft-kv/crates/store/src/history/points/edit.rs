@@ -116,7 +116,7 @@ fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
 
     if point(batch.view(), name)?.is_some() {
         let why = format!(
-            "a point with the name {name:?} exists already; remove it first, or choose \
+            "a point with the name {name:?} already exists; remove it first, or choose \
             another name"
         );
         return Err(Rejection::invalid("point name", why).into());

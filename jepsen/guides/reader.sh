@@ -7,7 +7,7 @@ shopt -s inherit_errexit
 guides=$(dirname "$0")
 docs=$guides/../../docs/src
 packaging=$guides/../../raft-kv-server/deploy/packaging
-page=$(ls "$docs"/{get-started,operate}/"$2".md 2>/dev/null || true)
+page=$(ls "$docs"/{get-started,operate,../..}/"$2".md 2>/dev/null || true)
 machines=()
 
 fail() {
@@ -15,10 +15,11 @@ fail() {
     exit 1
 }
 
-# split PAGE: writes each block to /run/blocks/PAGE/LINE.LANGUAGE. Of a block with prompts, it takes the commands.
+# split PAGE: writes each block to /run/blocks/PAGE/LINE.LANGUAGE. Of a block with prompts, it takes the commands,
+# and writes their output to the same name below /run/outputs.
 split() {
     local dir=/run/blocks/$(basename "$1" .md)
-    mkdir -p "$dir"
+    mkdir -p "$dir" "${dir/blocks/outputs}"
     awk -v dir="$dir" '
         /^ *```/ && file { file = ""; next }
         /^ *```/ {
@@ -30,8 +31,9 @@ split() {
         }
         file {
             line = substr($0, indent)
-            if (sub(/^\$ /, "", line)) has_prompts = 1; else if (has_prompts) next
-            print line > file
+            target = file
+            if (sub(/^\$ /, "", line)) has_prompts = 1; else if (has_prompts) sub("blocks", "outputs", target)
+            print line > target
         }' "$1"
 }
 
@@ -59,7 +61,8 @@ on() {
     echo "host$1\$ $2" >&2
     nsenter --target "${machines[$1]}" --net --mount --uts \
         setpriv --reuid reader --regid reader --clear-groups --{inh,ambient}-caps=+setuid,+setgid \
-        env -i --chdir /run/home HOME=/run/home PATH=/run/bin:/usr/sbin:/usr/bin bash -e -o pipefail -c "$2"
+        env -i --chdir /run/home HOME=/run/home USER=reader PATH=/run/bin:/usr/sbin:/usr/bin \
+        bash -e -o pipefail -c "$2"
 }
 
 # follow N TEXT [SED]: runs a block. SED fills in what the page leaves to the reader.
@@ -67,6 +70,16 @@ follow() {
     local commands
     commands=$(block "$2" | sed "${3:-}")
     on "$1" "$commands"
+}
+
+# transcript N TEXT [SED]: runs a block with prompts, and compares its output with the page. An ID or a time on the page
+# stands for any ID or time, and … stands for any text.
+transcript() {
+    local output file pattern
+    output=$(follow "$1" "$2" "1i exec 2>&1"$'\n'"${3:-}")
+    file=$(tail -n 1 /run/used)
+    pattern=$(sed -E 's/[][\\.*^$+?(){}|]/\\&/g; s/…/.*/g; s/\b[0-9a-f]{12,}\b/[0-9a-f]+/g; s/[0-9-]{10}T[0-9:]{8}Z/[-0-9T:]+Z/g' "${file/blocks/outputs}")
+    [[ $output =~ ^$pattern$ ]] || fail "the output of the block at $page:$(basename "$file" .console) is now:"$'\n'"$output"
 }
 
 # inline N COMMAND [SED]: the same for a command in a sentence or a table.
@@ -190,6 +203,7 @@ trap '[ $? = 0 ] || tail -n 15 /run/host*/log/*.log' EXIT
 
 source "$guides/pages/$2.sh"
 
-for file in "/run/blocks/$2"/*.sh; do
-    grep -qxF "$file" /run/used || fail "the block at $page:$(basename "$file" .sh) was not run"
+shopt -s nullglob
+for file in "/run/blocks/$2"/*.{sh,console}; do
+    grep -qxF "$file" /run/used || fail "the block at $page:$(basename "${file%.*}") was not run"
 done

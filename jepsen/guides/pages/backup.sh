@@ -7,6 +7,7 @@ on 1 'sudo raft-kv state create secret db --spec - <<<hunter2'
 exits 1 on 1 'sudo raft-kv backup create plain.rkb'
 follow 1 'backup key'
 prints valid follow 2 'verify nightly.rkb'
+prints hello follow 1 'data-dir rehearsal' '/start/s/&$/>rehearsal.log 2>\&1 \&/; $s/$/; kill $!/; s/--limit 10//'
 
 follow 1 'install -d -o raft-kv /mnt'
 inline 1 'sudo systemctl enable --now raft-kv-archive'
@@ -17,7 +18,7 @@ on 1 'sudo raft-kv put later yes'
 sleep 1
 time=$(date -u +%FT%T.%3NZ)
 on 1 'sudo raft-kv put later no'
-eventually follow 1 'verify /mnt/backup' "s/2026-[^ ]*/$time --data-dir \/mnt\/backup\/restored/"
+eventually prints REVISIONS follow 1 'ls /mnt/backup' "s/2026-[^ ]*/$time --data-dir \/mnt\/backup\/restored/"
 on 1 'sudo systemctl stop raft-kv-archive'
 inline 1 'sudo raft-kv backup retire-archiver'
 skip 's3://' 'the step "backups in object storage" has a server for it'

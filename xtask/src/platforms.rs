@@ -1,9 +1,9 @@
 //! Checks of the platforms that this machine is not: Linux on the other architecture, which runs in
 //! QEMU, and macOS, for which the programs are only compiled and linked.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, iter};
+use std::{env, fs, iter};
 
 use crate::architecture::Architecture;
 use crate::builds::{self, CLI};
@@ -25,7 +25,7 @@ GitHub, and then run:
 The program is then target/debug/raft-kv. See docs/src/get-started/link.md for details.";
 
 const MACOS_TARGET: &str = "aarch64-apple-darwin";
-/// Zig is a C and C++ compiler and a linker for macOS that needs nothing from Apple.
+/// Zig is a C and C++ compiler for macOS that needs nothing from Apple.
 const ZIG_PACKAGES: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.25.1"];
 /// An error message that RocksDB contains only if it syncs its files with `F_FULLFSYNC`.
 const FULL_SYNC_MESSAGE: &str = "while fcntl(F_FULLFSYNC)";
@@ -66,13 +66,11 @@ pub fn check_macos(workspace: &Workspace) -> Result<(), String> {
     };
 
     // The integrations use Apple's frameworks, which only its SDK contains.
-    builds::build(zigbuild("zigbuild")?.args([
-        "-p",
-        CLI,
-        "--bin",
-        "raft-kv",
-        "--no-default-features",
-    ]))?;
+    let mut link = zigbuild("rustc")?;
+    link.args(["-p", CLI, "--bin", "raft-kv", "--no-default-features", "--"]);
+    // Zig's own linker crashes on some of AWS-LC's assembly code, so use the LLD that Rust ships.
+    link.args(["-Clinker=rust-lld", "-Clinker-flavor=ld64.lld", "-Clink-arg=-lc++abi", "-L"]);
+    builds::build(link.arg(collect_system_libraries(workspace, &tools)?))?;
 
     let program = workspace.cross_target().join(MACOS_TARGET).join("debug/raft-kv");
     if !builds::contains(&program, FULL_SYNC_MESSAGE)? {
@@ -98,4 +96,32 @@ fn install_zig(workspace: &Workspace) -> Result<PathBuf, String> {
 
     run(Command::new(programs.join("pip")).args(["install", "--quiet"]).args(ZIG_PACKAGES))?;
     Ok(programs)
+}
+
+/// Copies Zig's versions of the libraries that every Mac has into one directory, and returns it.
+fn collect_system_libraries(workspace: &Workspace, tools: &Path) -> Result<PathBuf, String> {
+    let dir = workspace.cross_target().join("macos-libraries");
+    files::create(&dir)?;
+    let python = || Command::new(tools.join("python"));
+    let copy = |from: &Path, name: &str| fs::copy(from, dir.join(name)).map_err(files::at(from));
+
+    // On macOS, libc and libm are part of libSystem. Rust asks for libiconv, but calls nothing in it.
+    let zig = run(python().args(["-c", "import ziglang; print(ziglang.__path__[0])"]))?;
+    let system = Path::new(&zig).join("lib/libc/darwin/libSystem.tbd");
+    for name in ["libSystem.tbd", "libc.tbd", "libm.tbd", "libiconv.tbd"] {
+        copy(&system, name)?;
+    }
+
+    // Zig compiles the C++ library on demand. Only its linker's command line says where it is.
+    files::write(&dir.join("empty.cc"), "int main() {}")?;
+    let mut compile = python();
+    compile.args(["-m", "ziglang", "c++", "-target", "aarch64-macos-none", "-v", "empty.cc"]);
+    let output = compile.current_dir(&dir).output().map_err(|error| format!("zig: {error}"))?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    for name in ["libc++.a", "libc++abi.a"] {
+        let library = log.split_whitespace().find(|word| word.ends_with(name));
+        copy(library.ok_or(format!("zig has not linked {name}:\n{log}"))?.as_ref(), name)?;
+    }
+
+    Ok(dir)
 }

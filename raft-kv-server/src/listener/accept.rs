@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+#[cfg(any(target_os = "linux", test))]
 use raft_kv::serving::limits;
 use raft_kv::serving::{ENROLLMENT_NAME, HandshakeError, LogLimit};
 use rustix::net::sockopt;

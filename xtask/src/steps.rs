@@ -101,6 +101,11 @@ const CI: &[Step] = &[
         succeeds(run.program("sim")?.args(["--start=12", "--seeds=24"]))
     }),
     Step("build as shipped", &[], |run| passed(run.shipped())),
+    // Every other build includes the server, which enables the library's feature `serving`.
+    Step("the library compiles as users link it", &[], |run| {
+        builds::prepare(run.workspace, Optimize::Little)?;
+        succeeds(run.workspace.cargo().args(["check", "--locked", "-p", "raft-kv"]))
+    }),
     Step("the shipped program has no hooks", &[], |run| run.hooks()),
     Step("real processes that are killed and paused", &[], |run| {
         run.against_shipped(

@@ -211,6 +211,10 @@ impl LocalMember {
         Ok(standing == raft_kv_types::NodeStanding::Removed)
     }
 
+    pub(crate) fn stored_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
+        self.here.service().ok()?.member.orchestration.leader_counts.lock().clone()
+    }
+
     pub(crate) fn set_counts(&self, counts: Option<raft_kv_orchestration::ObjectCounts>) {
         if let Ok(service) = self.here.service() {
             *service.member.orchestration.leader_counts.lock() = counts;

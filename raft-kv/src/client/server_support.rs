@@ -326,7 +326,7 @@ impl LocalMember {
 
     /// Returns this member's latest count of objects, tasks and workers, if it is the leader.
     pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.here.service().ok()?.member.orchestration.leader_counts.lock().clone()
+        self.stored_counts()
     }
 
     /// The number of failed joins at this member since it started, by reason.

@@ -1,5 +1,5 @@
 //! The `floods` suite. It floods a member that has the minimum amount of memory with each call in
-//! turn, from each kind of caller, in each [`Manner`], and with and without a quorum.
+//! turn, from each kind of caller, in each `Manner`, and with and without a quorum.
 //!
 //! The calls come from the gRPC descriptors and from the samples of all QUIC requests, so a new call
 //! is covered automatically. A flood is brief, unless the member keeps growing. In that case, it

@@ -154,7 +154,8 @@ impl Nemesis {
         let Some((id, runs)) = self.lying.remove(&host) else { return };
         let follows = cluster.leader().is_some_and(|leader| leader != host);
         let same = cluster.hosts()[host].id() == id && follows;
-        if !same || !cluster.all_processes_run() || cluster.other_incarnations(host) != runs {
+        let can_ask = cluster.all_processes_run() && cluster.links_are_clear();
+        if !same || !can_ask || cluster.other_incarnations(host) != runs {
             return cluster.stop_lying(host);
         }
 

@@ -12,6 +12,7 @@ use raft_kv_types::NodeId;
 use crate::HostId;
 use crate::bitrot::Bitrot;
 use crate::cluster::Cluster;
+use crate::limits::TICK;
 use crate::member::KnownProgress;
 
 /// A copy of a member's disk.
@@ -34,6 +35,12 @@ impl Cluster {
     /// Whether the processes of all hosts run and are not suspended.
     pub(crate) fn all_processes_run(&self) -> bool {
         self.hosts().iter().all(|host| host.runs() && !host.is_paused(self.now()))
+    }
+
+    /// Whether the members can reach each other promptly. Even after the links have been repaired,
+    /// a frame that a fault has delayed holds up the frames behind it.
+    pub(crate) fn links_are_clear(&self) -> bool {
+        self.network.last_urgent_arrival() < self.now() + 4 * TICK
     }
 
     /// Makes everything durable that a lying disk has acknowledged.
@@ -77,7 +84,8 @@ impl Cluster {
         let others: Vec<HostId> = (0..self.hosts().len()).filter(|other| *other != host).collect();
         let ready =
             |other: &HostId| self.hosts()[*other].runs() && !self.hosts()[*other].is_paused(now);
-        if self.hosts()[host].id != image.id || !others.iter().all(ready) {
+        if self.hosts()[host].id != image.id || !others.iter().all(ready) || !self.links_are_clear()
+        {
             return false;
         }
 

@@ -250,6 +250,11 @@ impl Network {
         [Some(first), None]
     }
 
+    /// Returns when the last urgent frame that is in transit on any link arrives.
+    pub(crate) fn last_urgent_arrival(&self) -> Duration {
+        self.last.values().map(|[urgent, _]| *urgent).max().unwrap_or_default()
+    }
+
     fn chance(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.random.random_bool(chance)
     }

@@ -237,8 +237,8 @@ impl LocalMember {
     /// directly from the store.
     ///
     /// # Errors
-    /// The same as for [`range`](Client::range). For keys that [come in
-    /// order](RangeRequest::comes_in_order),
+    /// The same as for [`range`](Client::range). For a range that is neither sorted nor
+    /// filtered,
     /// [`Rejection::ResponseTooLarge`](crate::Rejection::ResponseTooLarge) above a size that
     /// depends on the member's memory: use [`range_stream`](Client::range_stream) then.
     pub async fn range_as<K: KeyCollector>(

@@ -49,7 +49,7 @@ const DUMMY_PASSWORD_HASH: &str = "$2b$10$Wm4f9QOzUuQTnfWl7BvZUeTSGvFnS0xJ3uXAnS
 /// not call it on an async thread.
 ///
 /// # Errors
-/// Returns [`Rejection::Invalid`] if the password is longer than [`MAX_PASSWORD_BYTES`].
+/// Returns [`Rejection::Invalid`] if the password is longer than 72 bytes.
 pub fn hash_password(password: &str) -> Result<String, Rejection> {
     if password.len() > MAX_PASSWORD_BYTES {
         let why = format!("it is longer than {MAX_PASSWORD_BYTES} bytes, the maximum of bcrypt");

@@ -32,7 +32,7 @@ pub(crate) const REPLICAS_INDEX: &str = "replicas";
 ///
 /// The path is a JSON pointer (RFC 6901) in which an array stands for each of its items:
 /// `/ports/published` selects that field of all ports. Strings, numbers and booleans are indexed.
-/// An object can have [64 entries](MAX_INDEX_ENTRIES) in all indexes together, of 256 bytes each.
+/// An object can have 64 entries in all indexes together, of 256 bytes each.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Index {
     name: Cow<'static, str>,

@@ -26,7 +26,7 @@ const MAX_COUNTED_KINDS: usize = 64;
 pub struct ObjectCounts {
     /// The revision of all counts.
     pub revision: Revision,
-    /// Objects by kind. Only the first [`MAX_COUNTED_KINDS`] kinds are included.
+    /// Objects by kind. Only the first 64 kinds are included.
     pub objects: BTreeMap<String, u64>,
     /// Tasks by observed state.
     pub tasks: BTreeMap<TaskState, u64>,

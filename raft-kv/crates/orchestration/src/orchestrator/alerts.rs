@@ -48,7 +48,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     }
 
     /// Raises an alert, or increases its count if it is already active. If there are more than
-    /// [`MAX_ALERTS`], the oldest are deleted, starting with resolved alerts.
+    /// 256 alerts, the oldest are deleted, starting with resolved alerts.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the subject or text is too long, or if alerts of this kind are not

@@ -37,8 +37,8 @@ const TASKS_PER_PAGE: usize = 500;
 const RECONNECT_TIMEOUTS: u32 = 2;
 
 /// Whether so many of these `workers` are unreachable that the network is more likely at fault than
-/// they are: at least [`MIN_OUTAGE_WORKERS`], and over half of the workers that are not down. None of
-/// them is then marked as down automatically.
+/// they are: at least three, and over half of the workers that are not down. None of them is
+/// then marked as down automatically.
 ///
 /// Workers that have been drained, shut down or removed are expected to fall silent, so their
 /// silence does not count.

@@ -160,7 +160,7 @@ impl SessionUpdate {
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
     /// The average interval between a worker's heartbeats, which is 5 seconds by default. With more
-    /// than [`MAX_SMALL_FLEET_WORKERS`], it grows together with `down_after` and `refresh`.
+    /// than 1,000 workers, it grows together with `down_after` and `refresh`.
     pub heartbeat: Duration,
     /// Changes within this time are sent in one update. The default is 50 ms. While many workers
     /// have changes, it grows up to two heartbeats.

@@ -276,7 +276,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     }
 
     /// How long after a successful heartbeat, or after opening the session, the worker can be sure
-    /// that it is not declared down automatically. After that, it has [`LOST_NOTICE_HEARTBEATS`]
+    /// that it is not declared down automatically. After that, it has two heartbeat intervals
     /// left in which to stop its tasks.
     pub fn lost_after(&self) -> Duration {
         // The shortest timeout counts, because a session whose opening the worker has given up may

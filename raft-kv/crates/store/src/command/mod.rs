@@ -224,7 +224,7 @@ impl Command {
     }
 
     /// Returns the bytes that the command is charged in queues and towards the limit on the size of
-    /// a request: its encoded length, plus [`TXN_OP_OVERHEAD_BYTES`] for each part of a transaction.
+    /// a request: its encoded length, plus a fixed overhead for each part of a transaction.
     pub fn size(&self) -> usize {
         let parts = if let Self::Txn(txn) = self { count_parts(txn) } else { 0 };
         self.encoded_len() + parts * TXN_OP_OVERHEAD_BYTES

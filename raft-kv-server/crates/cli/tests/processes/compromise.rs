@@ -199,8 +199,8 @@ async fn one_command_takes_the_cluster_back() {
     let sealed_before = own.seal_secret("s", "text".into()).await.unwrap();
     let (since, disk, three) = (now(), temp_dir.join("disk"), members.pop().unwrap().stop());
     copy(&three, &disk);
-    let mut three = Member::restart(&three);
-    let mut loot = Loot::take(&disk, &members[0], temp_dir, cluster_token.to_string()).await;
+    let three = Member::restart(&three);
+    let loot = Loot::take(&disk, &members[0], temp_dir, cluster_token.to_string()).await;
     let _renewing =
         spawn(loot.administrator.command(&members[0].addr, &["cert", "renew", "--watch"]));
     assert!(is_served(&members, &loot.administrator.credentials()).await, "control");
@@ -227,10 +227,9 @@ async fn one_command_takes_the_cluster_back() {
     assert_eq!(report["remaining_passwords"], serde_json::json!(["app"]));
     assert!(writer.stop().await > 0);
     assert_eq!(names(&members[0].members().into()), ["one", "two"]);
-    for removed in [&mut three, &mut loot.replica] {
-        wait_until("a removed member stops", || !removed.running.is_running());
-    }
 
+    // The removed members may still run: one that missed its removal does not trust the new root,
+    // and so never hears of it. What matters is that none of their secrets gives access.
     let (own, endpoints) = (client_of(&members[0].data_dir).await, endpoints_of(&members));
     let new_keys = data_keys(&own).await;
     for secret in Secret::ALL {

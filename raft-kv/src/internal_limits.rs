@@ -1,6 +1,6 @@
 //! The limits and timeouts that several modules of this crate or of the server share, together with
-//! those of the inner crates. They can change in any release; [`limits`](crate::limits) has the
-//! public ones.
+//! the limits of the inner crates. They can change in any release. The public limits are in
+//! [`limits`](crate::limits).
 
 use std::time::Duration;
 
@@ -178,7 +178,7 @@ pub const DEFAULT_MEMORY_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 pub const MIN_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
 
 const _: () = {
-    // The largest part of a streamed range is a short read, and so is the check of a transaction.
+    // Both the largest part of a streamed range and a transaction's check count as short reads.
     assert!(MAX_TXN_READ_KEYS + 1000 < MAX_SHORT_READ_KEYS);
     assert!(
         (MAX_RANGE_CHUNK_KEYS + (RANGE_CHUNK_BYTES + MAX_VALUE_BYTES) / VALUE_READ_BYTES) as u64

@@ -1,5 +1,5 @@
-//! The limits that several modules of this crate share, and those of the crates below it. A limit
-//! that only one module needs is defined in that module.
+//! The limits that several modules of this crate share. The limits of its dependencies are
+//! re-exported. A limit that only one module needs is defined in that module.
 
 use raft_kv_types::footprint::Footprint;
 pub use raft_kv_types::limits::*;

@@ -228,8 +228,8 @@ async fn one_command_takes_the_cluster_back() {
     assert!(writer.stop().await > 0);
     assert_eq!(names(&members[0].members().into()), ["one", "two"]);
 
-    // The removed members may still run: one that missed its removal does not trust the new root,
-    // and so never hears of it. What matters is that none of their secrets gives access.
+    // The removed members may still be running. If a member has missed its removal, it does not
+    // trust the new root, so no other member can tell it. Its secrets must still give no access.
     let (own, endpoints) = (client_of(&members[0].data_dir).await, endpoints_of(&members));
     let new_keys = data_keys(&own).await;
     for secret in Secret::ALL {

@@ -690,6 +690,32 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_compromi
     assert_eq!(bench.node(9).unwrap().verified, Some(root(2)));
 }
 
+/// The member asks for a second certificate before a listener has reported its first one, and loses
+/// the response. It can still connect, so if it were excluded, it could never renew or be replaced.
+#[test]
+fn a_node_that_renews_with_its_new_certificate_is_not_excluded_after_a_compromise() {
+    let mut bench = three_voters();
+    begin(&mut bench, 2, true, 50);
+    for id in [7, 8] {
+        renew(&mut bench, id, 2);
+        shown(&mut bench, id, 2);
+    }
+
+    let renewal = |from: u8, to: u8, now| {
+        let (key, previous_key) = (KeyDigest([to; 32]), Some(KeyDigest([from; 32])));
+        let record = certified(NodeId(9), Role::Manager, "", root(2));
+        let node = CertifiedNode { expires: until(1000), key, previous_key, ..record };
+        TrustChange::Issue { node: node.into(), renewal: true, now }
+    };
+    bench.trust(renewal(4, 5, 11)).unwrap();
+    bench.trust(renewal(5, 6, 12)).unwrap();
+    assert_eq!(bench.rotation_action(12).into_pending(), [NodeId(9)], "a listener must verify it");
+
+    bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+    assert!(!bench.trusted().excludes(&bench.node(9).unwrap()));
+    bench.trust(renewal(5, 7, 51)).unwrap();
+}
+
 /// A second rotation on top of one because of a stolen key must not forget the compromise.
 #[test]
 fn a_rotation_on_top_keeps_the_compromise() {

@@ -149,12 +149,7 @@ pub(super) fn issue(
         tokens::take(batch, &new.token, new.role, now)?;
     }
 
-    // A verification under another root does not count for the new certificate. After a crash, the
-    // node may have lost the new certificate and present the previous certificate again.
-    let verified = known.as_ref().and_then(|known| match known.issuer == new.issuer {
-        false => Some(known.issuer),
-        true => known.verified,
-    });
+    let verified = known.as_ref().and_then(|known| verified_after_renewal(known, new));
     // A returning node is no longer excluded.
     let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
     let earlier = match &known {
@@ -183,6 +178,21 @@ pub(super) fn issue(
         None => CertifiedNode { enrolled: from_millis(time), renewed_by: Vec::new(), ..record },
     };
     Ok(put(batch, &record)?)
+}
+
+/// Returns the value of [`CertifiedNode::verified`] once the node `known` has been issued the
+/// certificate `new`.
+fn verified_after_renewal(known: &CertifiedNode, new: &CertifiedNode) -> Option<RootDigest> {
+    // A verification under another root does not count for the new certificate. After a crash, the
+    // node may have lost the new certificate and present the previous certificate again.
+    if known.issuer != new.issuer {
+        return Some(known.issuer);
+    }
+
+    // If the node renews with its newest certificate, it has left any earlier root, even though no
+    // listener may have reported that. It must not be excluded together with that root.
+    let has_newest_certificate = new.previous_key == Some(known.key);
+    known.verified.filter(|root| *root == known.issuer || !has_newest_certificate)
 }
 
 /// Returns the certificates that the node `known` may still use after it has been issued a

@@ -57,8 +57,11 @@ impl Cluster {
     }
 
     /// Returns the number of free bytes below which a member's disk space counts as low.
+    ///
+    /// The space that is set aside for leases does not include the log. As in production, the part
+    /// of the reserve that deletes may use must therefore be larger than the log's newest segments.
     pub fn disk_reserve(&self) -> u64 {
-        self.options.log.segment_bytes * 16
+        self.options.log.segment_bytes * 32
     }
 
     /// Tells a member's engine how much space its disk has, and schedules the next measurement.

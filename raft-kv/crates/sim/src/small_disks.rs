@@ -29,7 +29,7 @@ const CHECK: &str = "data never fills a disk, and deleting it frees space";
 
 const HOSTS: usize = 3;
 /// The sizes of the disks, as multiples of the reserve.
-const DISK_RESERVES: Range<f64> = 3.0..7.0;
+const DISK_RESERVES: Range<f64> = 2.0..4.0;
 /// The number of puts that are sent at once.
 const WRITERS: usize = 4;
 /// As in production, the largest entry just fits into a segment of the log.

@@ -90,15 +90,21 @@ impl<L: LogView> Engine<L> {
         self.applied.conf.voters.iter().copied().filter(|id| *id != self.me)
     }
 
-    /// Among the other voters whose health is `accepted`, returns the voter with the shortest delays,
-    /// and then with the longest log. Delays of less than half an election timeout count as equal.
+    /// Returns the best successor among the other voters whose health is `accepted`.
+    ///
+    /// Voters that are keeping up now come first, because nothing is appended until the successor has
+    /// the whole log. After that, shorter recent delays count, and then a longer log.
     fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
         let candidates = self
             .other_voters()
             .filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
+
+        let harmless_delay = self.election_timeout / 2;
         let rank = |(id, health): &(NodeId, Health)| {
-            let delay = health.worst_delay.max(self.election_timeout / 2);
-            (Reverse(delay), self.core.matched(*id), health.applied)
+            let matched = self.core.matched(*id);
+            let keeps_up = matched >= self.applied.index && health.apply_delay < harmless_delay;
+            let recent_delay = health.worst_delay.max(harmless_delay);
+            (keeps_up, Reverse(recent_delay), matched, health.applied)
         };
         candidates.max_by_key(rank).map(|(id, _)| id)
     }

@@ -181,6 +181,33 @@ fn a_leader_that_stops_chooses_a_successor_that_keeps_up() {
 }
 
 #[test]
+fn a_leader_that_stops_prefers_a_successor_that_has_recovered_to_one_that_is_behind() {
+    let hangs: Fault = |cluster, id| {
+        cluster.hold_apply(id);
+        cluster.request(cluster.leader().unwrap(), vec![put("k", 1)]);
+        cluster.run_for(SECOND);
+    };
+    let lacks_entries: Fault = |cluster, id| {
+        cluster.request(cluster.leader().unwrap(), vec![put("k", 1)]);
+        (0..3).for_each(|_| cluster.tick_without(id));
+    };
+
+    for falls_behind in [hangs, lacks_entries] {
+        let (mut cluster, leader, recovered) = three_voters();
+        let behind = VOTERS.into_iter().find(|id| ![leader, recovered].contains(id)).unwrap();
+        hangs(&mut cluster, recovered);
+        cluster.run_for(2 * SECOND);
+        cluster.resume_apply(recovered);
+        cluster.run_for(SECOND);
+
+        falls_behind(&mut cluster, behind);
+        cluster.process(leader, vec![EngineInput::Stop]);
+        cluster.deliver();
+        assert_eq!(cluster.leader(), Some(recovered));
+    }
+}
+
+#[test]
 fn a_learner_gets_no_vote_while_it_lacks_entries_from_an_election_timeout_ago() {
     let mut cluster = TestCluster::with_learners(3, &[MemberKind::Learner]);
     let (leader, learner) = (cluster.leader().unwrap(), NodeId(4));

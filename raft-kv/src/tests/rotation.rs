@@ -81,6 +81,24 @@ async fn a_request_from_before_a_purge_does_not_take_the_place_of_the_custom_roo
     shut_down(nodes).await;
 }
 
+/// The rotation waits for a custom root here. Otherwise, it could end before the member has heard of
+/// its removal, and the member would no longer trust the members that could tell it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_member_that_a_purge_removes_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let stolen = nodes.pop().unwrap();
+
+    let purge = Purge::default().remove(vec!["c".to_owned()]).has_custom_root(true);
+    nodes[0].client().purge(purge).await.unwrap();
+
+    let stopped = tokio::time::timeout(Duration::from_secs(60), stolen.stopped()).await;
+    let why = stopped.expect("the removed member stops").to_string();
+    assert!(why.contains("removed"), "{why}");
+    shut_down(nodes).await;
+}
+
 /// An archiver ends on this rejection, but not on a failed handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]

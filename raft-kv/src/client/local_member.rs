@@ -211,7 +211,9 @@ impl LocalMember {
         Ok(standing == raft_kv_types::NodeStanding::Removed)
     }
 
-    pub(crate) fn stored_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
+    /// Returns the latest count of objects, tasks and workers, or `None` unless this member is the
+    /// leader and has counted them.
+    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
         self.here.service().ok()?.member.orchestration.leader_counts.lock().clone()
     }
 

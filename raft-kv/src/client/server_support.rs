@@ -324,11 +324,6 @@ impl LocalMember {
         BackgroundTasks::new(self.here.tasks.clone())
     }
 
-    /// Returns this member's latest count of objects, tasks and workers, if it is the leader.
-    pub fn last_counts(&self) -> Option<raft_kv_orchestration::ObjectCounts> {
-        self.stored_counts()
-    }
-
     /// The number of failed joins at this member since it started, by reason.
     pub fn join_failures(&self) -> Vec<(&'static str, u64)> {
         self.here.service().map_or_else(|_| Vec::new(), |service| service.ca.join_limiter.counts())

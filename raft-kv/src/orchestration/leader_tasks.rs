@@ -87,7 +87,7 @@ async fn count_tasks(local: &LocalMember) -> RoundResult {
             .range(RangeRequest::new(KeyFamily::Worker.keys()).keys_only().limit(1))
             .await?
             .header;
-        if local.stored_counts().is_none_or(|last| last.revision != header.revision) {
+        if local.last_counts().is_none_or(|last| last.revision != header.revision) {
             let orchestrator = Orchestrator::new(local.client(), SystemClock);
             let counts = orchestrator.counts().await?;
             orchestrator.forget_failures(&counts).await?;

@@ -138,10 +138,10 @@ impl Location {
     /// Opens the file for reading.
     pub(crate) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
         match self {
-            Self::Path(path) => match File::open(path) {
-                Ok(file) => Ok(Box::new(BufReader::with_capacity(READ_BYTES, file))),
-                Err(error) => Err(invalid_backup(self, format!("it can't be opened: {error}"))),
-            },
+            Self::Path(path) => {
+                let file = File::open(path).map_err(cannot_open(path))?;
+                Ok(Box::new(BufReader::with_capacity(READ_BYTES, file)))
+            }
             #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Ok(Box::new(object.open()?)),
             Self::Stream(stream) => {
@@ -184,6 +184,14 @@ impl Location {
     /// The error for a stream that is used as an archive.
     pub(crate) fn not_an_archive(&self) -> BackupError {
         invalid_backup(self, "an archive consists of many files; name a directory instead")
+    }
+}
+
+/// The error for a path that leads to no readable file. It says nothing about the backup itself.
+fn cannot_open(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    move |error| {
+        let why = format!("it can't be opened: {error}; check the path and its permissions");
+        Rejection::invalid(format!("location {}", path.display()), why).into()
     }
 }
 

@@ -156,11 +156,8 @@ impl ObjectLocation {
                  storage\" in docs/src/operate/backup.md",
             ),
             _ => {
-                let suspects = match cause.contains("timed out") {
-                    true => "the network and the endpoint",
-                    false => "the bucket, the endpoint and the credentials",
-                };
-                let why = format!("{action} {self} failed; check {suspects} ({cause})");
+                let advice = "check the network, the endpoint and the bucket";
+                let why = format!("{action} {self} failed; {advice} ({cause})");
                 BackupError::ObjectStorage { why }
             }
         }

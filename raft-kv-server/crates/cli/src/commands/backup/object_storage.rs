@@ -41,8 +41,8 @@ impl HttpConnector for Connector {
 }
 
 /// A server is silent while it receives an upload, so uploads need a client without a read timeout.
-/// If an upload stops moving, the kernel closes its connection after 30 seconds, because `reqwest`
-/// sets `TCP_USER_TIMEOUT`.
+/// If an upload stops moving, Linux closes its connection after 30 seconds, because `reqwest` sets
+/// `TCP_USER_TIMEOUT`. Other systems wait until TCP gives up, or for [`UPLOAD_TIMEOUT`].
 #[derive(Debug)]
 struct Clients {
     usual: HttpClient,

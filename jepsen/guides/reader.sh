@@ -37,17 +37,24 @@ split() {
         }' "$1"
 }
 
-# block TEXT [PAGE]: prints the first block that contains TEXT.
-block() {
+# block_file TEXT [PAGE]: prints the path of the first block that contains TEXT.
+block_file() {
     local file
     for file in $(ls -v "/run/blocks/${2:-$(basename "$page" .md)}"/*); do
         if grep -qF -- "$1" "$file"; then
-            echo "$file" >>/run/used
-            cat "$file"
+            echo "$file"
             return
         fi
     done
     fail "no block contains '$1'"
+}
+
+# block TEXT [PAGE]: prints that block, and records that it was used.
+block() {
+    local file
+    file=$(block_file "$@")
+    echo "$file" >>/run/used
+    cat "$file"
 }
 
 # skip TEXT REASON
@@ -72,13 +79,17 @@ follow() {
     on "$1" "$commands"
 }
 
-# transcript N TEXT [SED]: runs a block with prompts, and compares its output with the page. An ID or a time on the page
-# stands for any ID or time, and … stands for any text.
+# transcript N TEXT [SED]: runs a block with prompts, and compares its output with the page. An ID, a time or a revision
+# on the page stands for any ID, time or revision, and … stands for any text.
 transcript() {
     local output file pattern
     output=$(follow "$1" "$2" "1i exec 2>&1"$'\n'"${3:-}")
-    file=$(tail -n 1 /run/used)
-    pattern=$(sed -E 's/[][\\.*^$+?(){}|]/\\&/g; s/…/.*/g; s/\b[0-9a-f]{12,}\b/[0-9a-f]+/g; s/[0-9-]{10}T[0-9:]{8}Z/[-0-9T:]+Z/g' "${file/blocks/outputs}")
+    file=$(block_file "$2")
+    pattern=$(sed -E -e 's/[][\\.*^$+?(){}|]/\\&/g' \
+        -e 's/…/.*/g' \
+        -e 's/\b[0-9a-f]{12,}\b/[0-9a-f]+/g' \
+        -e 's/[0-9-]{10}T[0-9:]{8}Z/[-0-9T:]+Z/g' \
+        -e 's/revision [0-9]+/revision [0-9]+/g; s/^[0-9]+\t/[0-9]+\t/' "${file/blocks/outputs}")
     [[ $output =~ ^$pattern$ ]] || fail "the output of the block at $page:$(basename "$file" .console) is now:"$'\n'"$output"
 }
 

@@ -11,18 +11,19 @@ for name in c a b; do start $name; done
 eventually prints '^2$' follow 1 'member ls' 's/$/ | grep -c " voter "/'
 
 # The later blocks run in the terminal of this one.
-follow 1 'cert issue' '/raft-kv watch/i export -p >terminal' >/run/watch &
+transcript 1 'cert issue' '$a export -p >terminal'
 in_terminal='1i source terminal'
+
+# The put is repeated, because the watch only sees changes that are made after it has started.
 sees_change() {
-    inline 1 'raft-kv put greeting hi --data-dir a' && grep -w hi /run/watch
+    inline 1 'raft-kv put greeting hi --data-dir a' && test -e /run/watched
 }
-eventually test -s /run/home/terminal
+(transcript 1 'raft-kv watch' "s/\$/ --events 1/; $in_terminal" && touch /run/watched) &
 eventually sees_change
-grep hello /run/watch
-prints hello follow 1 ETCDCTL_ENDPOINTS
+transcript 1 ETCDCTL_ENDPOINTS
 
 leader=$(follow 1 'member ls' | grep ' leader ' | grep -ow '[abc]')
 kill -9 "$(cat "/run/home/$leader.pid")"
-follow 1 'still here' "$in_terminal"
+transcript 1 'still here' "$in_terminal"
 start "$leader"
 eventually prints 'still here' on 1 "raft-kv get greeting --data-dir $leader"

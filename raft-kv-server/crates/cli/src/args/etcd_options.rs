@@ -47,32 +47,36 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "log-level",
             "log-format",
         ],
-        Setting("as in etcd"),
+        Setting("these options work as they do in etcd"),
     ),
-    (&["advertise-client-urls", "initial-advertise-peer-urls"], Setting("the first URL counts")),
+    (
+        &["advertise-client-urls", "initial-advertise-peer-urls"],
+        Setting("only the first URL is used"),
+    ),
     (
         &["listen-peer-urls"],
         Setting(
-            "peers use one address, over UDP and always encrypted; if several are listed, the \
-                 advertised address is used",
+            "members listen for each other on a single UDP address, and always encrypt their \
+             traffic; if you list several addresses, the advertised address is used",
         ),
     ),
-    (&["auto-tls"], Setting("the certificate is from the cluster's own CA")),
+    (&["auto-tls"], Setting("clients receive a server certificate from the cluster's own CA")),
     (
         &["quota-backend-bytes"],
         Setting(
-            "sets the cluster's quota on live keys and values at each start, and limits the history to the same size",
+            "sets the cluster's quota for live keys and values whenever the member starts, and \
+             limits the history to the same size",
         ),
     ),
     (&["max-request-bytes"], AtMost(MAX_REQUEST_BYTES)),
     (&["max-txn-ops"], AtMost(MAX_STORE_TXN_OPS)),
     (&["max-concurrent-streams"], AtMost(u32::MAX as usize)),
-    (&["force-new-cluster"], Setting("runs `raft-kv recover` before the start")),
+    (&["force-new-cluster"], Setting("runs `raft-kv recover` before the member starts")),
     (
         &["auto-compaction-mode", "auto-compaction-retention"],
-        Setting("the limits of the cluster that `raft-kv quota history` shows"),
+        Setting("set the history retention of the whole cluster; see `raft-kv quota history`"),
     ),
-    (&["election-timeout"], Setting("at least 1000")),
+    (&["election-timeout"], Setting("must be at least 1000 milliseconds")),
     (
         &[
             "peer-cert-file",
@@ -86,8 +90,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "peer-skip-client-san-verification",
         ],
         Setting(
-            "checked when a member joins, unless there is RAFT_KV_TOKEN. It then has a certificate \
-             of the cluster's own CA",
+            "authenticate a member when it joins, unless RAFT_KV_TOKEN is set; after it has \
+             joined, the member uses a certificate from the cluster's own CA",
         ),
     ),
     (
@@ -97,7 +101,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["initial-cluster-token"], NoEffect("each new cluster gets a random ID")),
     (
         &["strict-reconfig-check"],
-        NoEffect("membership changes that would lose the quorum are rejected"),
+        NoEffect("membership changes that would lose the quorum are always rejected"),
     ),
     (
         &["peer-crl-file"],
@@ -119,10 +123,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "raft-read-timeout",
             "raft-write-timeout",
         ],
-        NoEffect(
-            "leaders send heartbeats every 100 ms, and members ask each other before they start an \
-             election",
-        ),
+        NoEffect("the heartbeat interval is fixed at 100 ms, and pre-vote is always enabled"),
     ),
     (
         &[
@@ -132,7 +133,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "compact-hash-check-enabled",
             "compact-hash-check-time",
         ],
-        NoEffect("the leader compares the keys of all members every hour"),
+        NoEffect("the leader always checks for corruption, by comparing all members every hour"),
     ),
     (
         &[
@@ -162,7 +163,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "socket-options",
             "set-member-localaddr",
         ],
-        NoEffect("the settings of sockets are fixed"),
+        NoEffect("the keepalive and socket settings cannot be changed"),
     ),
     (
         &["logger", "log-outputs", "enable-log-rotation", "log-rotation-config-json"],
@@ -170,7 +171,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     ),
     (
         &["metrics", "enable-pprof", "warning-apply-duration", "warning-unary-request-duration"],
-        NoEffect("the metrics contain the durations of all requests"),
+        NoEffect("the metrics always include latency histograms for all requests"),
     ),
     (
         &[
@@ -179,11 +180,11 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "distributed-tracing-instance-id",
             "distributed-tracing-sampling-rate",
         ],
-        NoEffect("the setting trace-endpoint turns on traces"),
+        NoEffect("to enable tracing, set RAFT_KV_TRACE_ENDPOINT instead"),
     ),
     (
         &["downgrade-check-time", "wait-cluster-ready-timeout", "v2-deprecation"],
-        NoEffect("there is nothing to choose"),
+        NoEffect("these settings have no equivalent in raft-kv"),
     ),
     (&["unsafe-no-fsync"], NoEffect("members always sync their log")),
     (
@@ -193,14 +194,20 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "tokens are not JWTs, but all members accept them; remove the option",
         ),
     ),
-    (&["bcrypt-cost"], Rejected(&["10"], "new passwords have the cost 10; remove the option")),
+    (
+        &["bcrypt-cost"],
+        Rejected(&["10"], "new passwords are always hashed with a cost of 10; remove the option"),
+    ),
     (
         &["host-whitelist"],
         Rejected(&["*"], "host names are not checked; use https:// URLs instead of the option"),
     ),
     (
         &["wal-dir"],
-        Rejected(&[], "the log is in the data directory, so put this directory on the faster disk"),
+        Rejected(
+            &[],
+            "the log is always stored in the data directory; put that directory on the faster disk",
+        ),
     ),
     (
         &["client-crl-file", "client-cert-allowed-cn", "client-cert-allowed-hostname"],
@@ -210,8 +217,17 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
              without a user are then rejected",
         ),
     ),
-    (&["cors"], Rejected(&["*"], "pages of other origins can't use the API; remove the option")),
-    (&["enable-v2", "enable-v2v3"], NoEffect("there is only the v3 API, as in etcd since 3.6")),
+    (
+        &["cors"],
+        Rejected(
+            &["*"],
+            "cross-origin requests from browsers are not supported; remove the option",
+        ),
+    ),
+    (
+        &["enable-v2", "enable-v2v3"],
+        NoEffect("only the v3 API is supported, as in etcd 3.6 and later"),
+    ),
     (
         &["enable-distributed-tracing"],
         Rejected(&[], "set RAFT_KV_TRACE_ENDPOINT to the collector's address for OTLP over HTTP"),
@@ -233,13 +249,19 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "discovery-srv-name",
             "discovery-user",
         ],
-        NoEffect("they only apply to discovery"),
+        NoEffect("these options only apply to discovery, which is not supported"),
     ),
     (
         &["discovery", "discovery-endpoints", "discovery-srv", "discovery-token"],
         Rejected(&[], "list the members in --initial-cluster"),
     ),
-    (&["proxy"], Rejected(&["off"], "there is no proxy; let clients connect to the members")),
+    (
+        &["proxy"],
+        Rejected(
+            &["off"],
+            "proxy mode is not supported; connect your clients to the members directly",
+        ),
+    ),
 ];
 
 /// Returns how raft-kv treats an option, or `None` if etcd has no such option.
@@ -264,7 +286,7 @@ pub fn rejection(name: &str, value: &str) -> Option<String> {
 pub fn help() -> String {
     let mut groups = [
         ("Options that take effect:", String::new()),
-        ("Options without effect:", String::new()),
+        ("Options that are accepted but have no effect:", String::new()),
         ("Options that are rejected, except with their default value:", String::new()),
     ];
 
@@ -272,7 +294,7 @@ pub fn help() -> String {
         let names = names.iter().map(|name| format!("--{name}")).collect::<Vec<_>>().join(", ");
         let (group, why) = match treatment {
             Setting(how) => (0, how.to_string()),
-            AtMost(most) => (0, format!("as in etcd, up to {most}")),
+            AtMost(most) => (0, format!("works as in etcd, but can be at most {most}")),
             NoEffect(why) => (1, why.to_string()),
             Rejected(_, why) => (2, why.to_string()),
         };

@@ -86,7 +86,7 @@ Exit codes:
   4  outcome unknown; check the result before you retry
   5  member stopped, or its disk failed or is damaged
   6  key, lease, member or other object not found
-  7  done, but not for everything; the error names the rest";
+  7  partly done; the error lists what remains";
 
 #[derive(Subcommand, Debug)]
 pub enum Command {

@@ -32,8 +32,8 @@ pub enum RollbackPointCommand {
     Create {
         /// Name of the rollback point: a single word, unique in the cluster
         name: String,
-        /// Earlier revision or time to name, for example 1207 or 10m; it must not have been
-        /// compacted [default: now]
+        /// Revision or time that the rollback point refers to, for example 1207 or 10m; it must not
+        /// have been compacted [default: now]
         #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
         rev: Option<Moment>,
         /// Time after which the rollback point is removed, such as 12h or 7d [default: never]

@@ -46,7 +46,7 @@ const WORKER_TIMEOUTS: (Duration, Duration) =
 #[command(after_help = SETTINGS_HELP)]
 pub struct StartArgs {
     /// Configuration file (TOML) [env: RAFT_KV_CONFIG] [default: /etc/raft-kv/raft-kv.toml, unless
-    /// --data-dir names another directory than that file does]
+    /// --data-dir differs from that file's data-dir]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
@@ -54,9 +54,10 @@ pub struct StartArgs {
 }
 
 const SETTINGS_HELP: &str = "\
-Each option is also an environment variable and a key of the configuration file: --listen-addr,
-RAFT_KV_LISTEN_ADDR and listen-addr. Options take precedence over the environment, and both over the
-file. Without a file, a member uses the addresses of its last start.";
+You can also set each option in the environment or in the configuration file. For example,
+--listen-addr corresponds to the variable RAFT_KV_LISTEN_ADDR and to the key listen-addr. The command
+line overrides the environment, which overrides the file. If there is no configuration file, a member
+reuses the addresses with which it was last started.";
 
 #[derive(Args, Debug)]
 pub struct ConfigArgs {
@@ -168,8 +169,8 @@ pub struct Settings {
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub watch_progress_notify_interval: Duration,
-    /// Prefix under which Kubernetes stores its objects, or `off`. Kubernetes is made to list them
-    /// again after a rollback. Must be the same on all members
+    /// Prefix under which Kubernetes stores its objects, or `off`. After a rollback, the cluster
+    /// forces Kubernetes to list these objects again. Must be the same on all members
     #[arg(long, value_name = "PREFIX", default_value = "/registry/")]
     pub kubernetes_prefix: KubernetesPrefix,
     /// Time after which an unused authentication token expires, at least 1s

@@ -313,7 +313,10 @@ fn describe_command(args: &[&str], page: &mut String) {
                 connection = rows;
                 continue;
             }
-            "Connection:" => "It takes the [connection options](#connection-options).\n".to_owned(),
+            "Connection:" => {
+                "This command also accepts the [connection options](#connection-options).\n"
+                    .to_owned()
+            }
             "Arguments:" | "Options:" => {
                 // The options of every command are only listed once.
                 rows.retain(|[name, _]| {

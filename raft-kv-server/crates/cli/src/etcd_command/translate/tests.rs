@@ -235,7 +235,7 @@ fn all_problems_are_named() {
     let many = "--client-cert-auth=maybe --listen-client-urls=https://h:1,http://[::1]:1,https://[::1]:1 \
                 --listen-peer-urls=http://10.0.0.1:1,http://10.0.0.2:1 --wal-dir=w --initial-cluster-state=existing";
     let expect = [
-        "--wal-dir=w: the log is in the data directory",
+        "--wal-dir=w: the log is always stored in the data directory",
         "expected IP:PORT instead of h:1",
         "use another port",
         "on one address",

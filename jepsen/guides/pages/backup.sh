@@ -31,6 +31,9 @@ eventually follow 1 'status health'
 prints node2 on 1 'sudo raft-kv member ls'
 prints hello on 1 "$etcdctl --user root:first get greeting"
 prints hidden on 1 'sudo raft-kv state show secret db'
+follow 1 before-restore
+eventually prints 'archived continuously' follow 1 'sudo raft-kv status | grep'
+inline 1 'sudo systemctl stop raft-kv-archive'
 
 lose 1 2 3
 exits 1 follow 1 'backup restore -' '/backup restore/s/$/ --new-secrets --token-file \/etc\/raft-kv\/token/'

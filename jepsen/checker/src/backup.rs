@@ -66,6 +66,8 @@ fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
     let is_right = |key: &str| match (was.get(key), is.get(key)) {
         // Closing a fence gives it a new value at a later revision.
         (Some(was), Some(is)) if key.starts_with(FENCES) => is.2 > revision && is.0 != was.0,
+        // The store's own fence is closed even if no leader had acquired it yet.
+        (None, Some(is)) if key == FENCES => is.2 > revision,
         (was, is) => was == is,
     };
 
@@ -132,6 +134,13 @@ mod tests {
             &[r#""process":1,"type":"ok","f":"restore","error":"gap""#],
             Some("failed: gap"),
         );
+    }
+
+    #[test]
+    fn a_restore_creates_only_the_fence_of_the_store() {
+        let keys = r#"["a","3",2,4,2,0],["b","2",3,3,1,0]"#;
+        check(&format!(r#"["_rk/f","closed",1000,1000,1,0],{keys}"#), None);
+        check(&format!(r#"["_rk/f/m","closed",1000,1000,1,0],{keys}"#), Some("_rk/f/m was None"));
     }
 
     #[test]

@@ -56,6 +56,10 @@ pub(crate) fn check(seed: u64) -> CheckResult {
         2 => scenario.roll_back_too_much()?,
         _ => scenario.fill_without_a_member()?,
     }
+
+    // The history shrinks only after one leader has seen the shortage for ten seconds, so a series
+    // of crashes could postpone that beyond any deadline.
+    scenario.crash_rate = 0.0;
     scenario.repeat("writes did not resume", Command::Put(PutRequest::new("probe", "")))?;
 
     // A real member would make room by rejoining, which the simulator does not model.

@@ -70,7 +70,7 @@ pub async fn measure(
         record("99th percentile of puts, ms", puts.p99());
         record("slowest put, ms", quantile(&puts.latencies, 1.0));
         record("disk bytes for a put", (disk_written_bytes(dir)? - written) as f64 / count as f64);
-        record("memory, MB", (server.resident().iter().sum::<u64>() >> 20) as f64);
+        record("memory, MiB", (server.resident().iter().sum::<u64>() >> 20) as f64);
     }
 
     for _ in 0..rounds {

@@ -23,7 +23,7 @@ pub const LOAD: Metric = ("load", "puts/s");
 /// Bytes written to disk by all members while loading and shortly after.
 pub const WRITTEN: Metric = ("disk bytes per put", "bytes");
 /// Memory of all members, some time after loading.
-pub const RESIDENT: Metric = ("resident memory", "MB");
+pub const RESIDENT: Metric = ("resident memory", "MiB");
 /// Time from the restart of a killed follower to its first linearizable read.
 pub const RESTART: Metric = ("restart", "s");
 /// The time from killing the leader until a write that was sent afterwards succeeds.

@@ -76,7 +76,7 @@ impl Report {
             &format!("{one} p50, p99 ms"),
             &format!("{two} p50, p99 ms"),
             "context switches",
-            "memory increase in MB",
+            "memory increase in MiB",
         ];
         let mut table = Table::new(&heads);
 

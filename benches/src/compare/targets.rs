@@ -145,7 +145,7 @@ pub fn targets(report: &Report) -> Vec<Target> {
 
     if let Some(most) = memory_for_responses(report) {
         let limit = AtMost(512.0);
-        let what = "range of 10,000: maximum memory increase of a member, MB".to_owned();
+        let what = "range of 10,000: maximum memory increase of a member, MiB".to_owned();
         targets.push(alone(what, limit, vec![most]));
     }
 

@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::output::{CommandOutput, string_field};
 use crate::process::Process;
 
-/// The oldest release that compiles current releases of etcd and Kubernetes.
-const MIN_GO_RELEASE: (u32, u32) = (1, 26);
+/// The release that this project's Go modules require.
+const MIN_GO_RELEASE: (u32, u32) = (1, 27);
 /// The version that is downloaded if the installed one is older.
-const FALLBACK_GO_VERSION: &str = "1.26.12";
+const FALLBACK_GO_VERSION: &str = "1.27.5";
 /// The time for a download or a build. The first build also compiles all dependencies.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -102,11 +102,11 @@ mod tests {
         let check = |version: &str, recent: bool| {
             assert_eq!(release(version) >= Some(MIN_GO_RELEASE), recent, "{version}")
         };
-        check("go1.26.8", true);
-        check("go1.26rc1", true);
+        check("go1.27.5", true);
+        check("go1.27rc1", true);
         check("go1.100", true);
         check("devel go1.27-5ab1c2", true);
-        check("go1.19.8", false);
+        check("go1.26.8", false);
         check("go1.3", false);
         check("", false);
     }

@@ -51,7 +51,7 @@ jobs:
           raft-kv get greeting | grep hello
   oldest-rust:
     runs-on: ubuntu-latest
-    container: rust:1.89-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/prepare

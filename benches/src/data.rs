@@ -8,7 +8,7 @@ use raft_kv_types::{
     EntryKind, Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId,
     Revision, RevisionEvents, Role, RootDigest,
 };
-use rand::RngCore;
+use rand::Rng;
 
 /// Size of a value in bytes, in all measurements.
 pub const VALUE_BYTES: usize = 256;

@@ -61,9 +61,10 @@ pub fn etcd_files(bytes: &[u8]) {
     check(bytes);
 
     let mut file = DATABASE.clone();
-    for change in bytes.chunks_exact(4) {
-        let page = usize::from(change[0]) * PAGE_BYTES % file.len();
-        file[page + usize::from(change[1]) + usize::from(change[2])] = change[3];
+    let (changes, _) = bytes.as_chunks();
+    for &[page, offset, more_offset, value] in changes {
+        let page_start = usize::from(page) * PAGE_BYTES % file.len();
+        file[page_start + usize::from(offset) + usize::from(more_offset)] = value;
     }
     check(&file);
 }

@@ -14,7 +14,7 @@ use raft_kv_server::etcd::convert;
 use raft_kv_sim::mutation::{self, Mutation};
 use raft_kv_store::{Command, EntryData, validate};
 use raft_kv_types::codec::Wire;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tonic::{Code, Status};
 

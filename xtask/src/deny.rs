@@ -5,7 +5,7 @@ use crate::tool::Tool;
 use crate::workspace::{Workspace, run_or};
 
 const CARGO_DENY: Tool =
-    Tool { name: "cargo-deny", version: "0.20.2", version_args: &["--version"], options: &[] };
+    Tool { name: "cargo-deny", version: "0.22.3", version_args: &["--version"], options: &[] };
 
 /// Whether the dependencies were checked against the database of known vulnerabilities.
 pub enum Advisories {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_kv::KeyRange;
 use raft_kv_grpc::etcdserverpb::*;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::request::{ApiRequest, SequenceStep};

@@ -248,7 +248,7 @@ impl Writer {
         let acknowledged = Arc::<Mutex<Vec<String>>>::default();
         let (writer, keys) = (client.clone(), acknowledged.clone());
         runtime.spawn(async move {
-            for number in 0_u64.. {
+            for number in 0..u64::MAX {
                 let key = format!("key-{number}");
                 if writer.put(&key, "").await.is_ok() {
                     keys.lock().push(key);

@@ -22,7 +22,7 @@ use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::{etcdserverpb as pb, mvccpb};
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::transport::Channel;

@@ -5,7 +5,7 @@
 //! missed.
 
 use raft_kv::{Compare, PutRequest, Txn, TxnOp};
-use rand::Rng;
+use rand::RngExt;
 
 use super::Action::Each;
 use super::{Action, Fault, FaultContext, Impact, Targets};

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::Action::{self, Each};
 use super::{Fault, FaultContext, Impact, Targets};

@@ -1,6 +1,6 @@
 //! What a kind of fault consists of, and how it begins and ends.
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::FaultContext;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use raft_kv_consensus::files::DirFiles;
 use raft_kv_consensus::log::RaftLog;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 
 use super::Action::Each;

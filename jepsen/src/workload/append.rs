@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use raft_kv::{Client, Compare, Error, Header, Reply, Txn, TxnOp, TxnOpResponse};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{RecordingClient, Runner, Workload};
 use crate::history::{Event, Function, Kind, ListStep};

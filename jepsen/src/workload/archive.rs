@@ -14,7 +14,7 @@ use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::AcquireFenceRequest;
 use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use serde_json::Value;
 use test_kit::{CommandOutput, LIMIT, Process};

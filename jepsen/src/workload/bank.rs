@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use raft_kv::{
     Client, Compare, Error, Header, KeyValue, RangeRequest, Rejection, Reply, Txn, TxnOp,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::{ACCOUNTS, BANK, TOTAL};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft_kv::{Client, Error, PutRequest, Reply, Unknown};
 use raft_kv_grpc::orchestration_messages::to_error;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use raft_kv::{Client, Error, Header, PutRequest, RangeRequest, Rejection, Reply};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use super::{RecordingClient, RunState, Runner, Workload};

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use raft_kv::{Compare, PutRequest, Txn, TxnOp, TxnResponse};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::{RecordingClient, Runner, Workload};

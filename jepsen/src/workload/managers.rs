@@ -14,7 +14,7 @@ use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::{self, AcquireFenceRequest, ApplyRequest, ObjectDeletion};
 use raft_kv_grpc::v3electionpb::CampaignRequest;
 use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
-use rand::Rng;
+use rand::RngExt;
 use tonic::transport::Channel;
 
 use super::client::grpc;

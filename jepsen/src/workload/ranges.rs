@@ -10,7 +10,7 @@ use raft_kv::{
     Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Reply,
     Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::{ChangeStep, FoundKey, RANGES, RangeQuery, RangeResult, SortKey};

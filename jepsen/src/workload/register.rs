@@ -2,7 +2,7 @@
 //! identifies the write it saw.
 
 use raft_kv::{Compare, KeyValue, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::REGISTER;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv::history::{NewPoint, UndoRequest};
 use raft_kv::{Client, DeleteRequest, Error, KeyRange, PutRequest, Unknown};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::{RecordingClient, Runner, Workload};

@@ -17,7 +17,7 @@ use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_service_client::StateServiceClient;
 use raft_kv_grpc::raftkv::task_service_client::TaskServiceClient;
 use raft_kv_grpc::raftkv::{CreateTaskRequest, DesiredState, TaskAssignment};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::client::grpc;

@@ -16,7 +16,7 @@ use raft_kv_types::{
     CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, RangeRequest,
     Revision, TransferCounts,
 };
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::watch;
 
 use crate::member::disk::disk_monitor::DiskMonitor;

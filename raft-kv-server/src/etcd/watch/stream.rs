@@ -11,7 +11,7 @@ use raft_kv::serving::WatchSet;
 use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::{Stream as Requests, StreamExt};

@@ -16,7 +16,7 @@ use raft_kv_pki::ConnectionPurpose;
 use raft_kv_types::NodeId;
 use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, Rejection};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

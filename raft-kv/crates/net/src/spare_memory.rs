@@ -65,7 +65,7 @@ impl Loan {
         let Borrower { spare, untouchable, borrowed } = &*self.borrower;
         let more = bytes - self.bytes;
         let take = |free: usize| free.checked_sub(more).filter(|left| left >= untouchable);
-        if spare.fetch_update(Relaxed, Relaxed, take).is_err() {
+        if spare.try_update(Relaxed, Relaxed, take).is_err() {
             return false;
         }
 

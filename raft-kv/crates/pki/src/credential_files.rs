@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::ext::StorageFailureExt;
-use rand::RngCore;
+use rand::Rng;
 
 use crate::crypto::{Credentials, PemFiles};
 

@@ -22,7 +22,7 @@ use raft_kv_types::backoff::Backoff;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv_types::{CaRequest, CaResponse};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

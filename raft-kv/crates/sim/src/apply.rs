@@ -11,7 +11,7 @@ use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::ext::StorageFailureExt;
 use raft_kv_types::{CommittedEntry, NodeId, Revision, RevisionEvents, SnapshotMeta};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::HostId;
 use crate::bitrot::SimStore;

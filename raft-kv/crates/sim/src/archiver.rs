@@ -11,7 +11,7 @@ use raft_kv_store::archive::{Page, PageReader, Position, Replay, later_revocatio
 use raft_kv_store::{MemoryStore, StateStore, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, NodeId, NodeStanding};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::{CheckResult, Violation, restores, violation};

@@ -16,7 +16,7 @@ use raft_kv_store::MemoryStore;
 use raft_kv_store::tables::{Pairs, StateBatch, StateStore, StateView, Table};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::ext::StorageFailureExt;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 /// Number of records in a damaged block.

@@ -11,7 +11,7 @@ use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::cluster_version::NEWEST;
 use raft_kv_store::newer_build::Entered;
 use raft_kv_store::{Command, FutureValue, StateStore, newer_build};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

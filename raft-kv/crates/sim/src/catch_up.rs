@@ -13,7 +13,7 @@ use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::Command;
 use raft_kv_types::PutRequest;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::HostId;
 use crate::checks::{CheckResult, Violation, violation};

@@ -23,7 +23,7 @@ use raft_kv_types::{
     RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
     WatchRequest, setters,
 };
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_kv_consensus::files::sim_disk::{SECTOR_BYTES, SimDisk};
 use raft_kv_consensus::files::{File, Files};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::HostId;
 use crate::cluster::Cluster;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_kv_consensus::files::sim_disk::DiskImage;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_types::{ConfChange, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

@@ -8,7 +8,7 @@ use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{ConfChange, MemberKind, Role, TrustChange};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::HostId;
 use crate::certificates::{JoinStep, PendingJoin, SimCertificate, SimCredentials};

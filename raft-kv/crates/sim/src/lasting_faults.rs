@@ -9,7 +9,7 @@ use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyRange, LeaseId, WatchRequest};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::HostId;
 use crate::checks::{CheckResult, Violation, violation};

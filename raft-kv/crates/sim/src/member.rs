@@ -24,7 +24,7 @@ use raft_kv_types::{
     ClusterId, CommittedEntry, CommittedPayload, ConfState, HardState, Index, MemberRecord, NodeId,
     SnapshotMeta, StaleDirectory, Term,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::bitrot::{Bitrot, SimStore};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use raft_kv_store::{Command, read};
 use raft_kv_types::time::to_seconds_or_max;
 use raft_kv_types::{CertifiedNode, Role, TrustChange, UndoRequest};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

@@ -14,7 +14,7 @@ use raft_kv_types::{
     DiffPage, DiffRequest, KeyRange, PointChange, PointChangeResponse, PointList, PointSchedule,
     RangeRequest, Revision, UNDO_PREFIX, UndoRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::history::OperationInput;

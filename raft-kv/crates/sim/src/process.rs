@@ -14,7 +14,7 @@ use raft_kv_store::StateStore;
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, StorageFailure, Unknown};
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use crate::HostId;
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent};

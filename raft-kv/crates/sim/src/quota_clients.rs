@@ -1,7 +1,7 @@
 //! Clients that set and remove the quota.
 
 use raft_kv_store::{Command, read};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

@@ -9,7 +9,7 @@ use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::auth::AuthStatus;
 use raft_kv_store::{Command, auth};
 use raft_kv_types::{AuthChange, Caller, KeyRange, Permission, PermissionKind, SealedSecret};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::cluster::Cluster;

@@ -1,7 +1,7 @@
 //! Clusters with read replicas: how many a seed has, and which hosts run them.
 
 use raft_kv_types::MemberRole;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::HostId;
 use crate::cluster::Cluster;

@@ -6,7 +6,7 @@ use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest,
     Txn, TxnOp,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use crate::KEYS;
 use crate::cluster::Cluster;

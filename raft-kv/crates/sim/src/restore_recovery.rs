@@ -30,7 +30,7 @@ use raft_kv_types::{
     WatchRequest,
 };
 use rand::seq::SliceRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

@@ -15,7 +15,7 @@ use raft_kv_store::{Command, RotationAction, newer_build, read};
 use raft_kv_types::PutRequest;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::to_seconds;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::archiver::Archiver;

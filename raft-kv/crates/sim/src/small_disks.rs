@@ -16,7 +16,7 @@ use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_store::{Command, read};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{DeleteRequest, KeyRange, LeaseId, PointChange, PutRequest, Txn, TxnOp};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

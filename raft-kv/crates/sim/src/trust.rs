@@ -17,7 +17,7 @@ use raft_kv_types::{
     CertifiedNode, NodeId, NodeStanding, Role, RootDigest, RotationPhase, SealedSecret,
     TrustChange, TrustState,
 };
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use crate::HostId;
 use crate::certificates::{SimCertificate, SimConnection, TrustProposal, TrustSettings, authority};

@@ -13,7 +13,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{
     IdempotencyKey, KeyRange, KeyValue, LeaseId, PointChange, Revision, WatchBatch, WatchRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;

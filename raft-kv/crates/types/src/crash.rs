@@ -66,8 +66,7 @@ fn asked() -> Option<&'static (Point, AtomicU32)> {
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn reach(point: Point) {
     let Some((_, passes)) = asked().filter(|(asked, _)| *asked == point) else { return };
-    if passes.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1)).is_err()
-    {
+    if passes.try_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1)).is_err() {
         die();
     }
 }

@@ -15,7 +15,7 @@ use raft_kv_store::Command;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{ConfChange, Header, Member, MemberKind, MemberRecord, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use raft_kv::{Reply, TxnOpResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

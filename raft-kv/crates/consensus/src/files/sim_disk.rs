@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 
 use crate::files::{File, Files};

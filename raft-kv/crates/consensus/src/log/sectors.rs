@@ -108,7 +108,8 @@ fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
 }
 
 fn seal(sectors: &mut [u8], first: u64, tag: SectorTag) {
-    for (sector, number) in sectors.chunks_exact_mut(SECTOR_BYTES).zip(first..) {
+    let (sectors, _) = sectors.as_chunks_mut::<SECTOR_BYTES>();
+    for (sector, number) in sectors.iter_mut().zip(first..) {
         sector[SECTOR_DATA_BYTES..SECTOR_DATA_BYTES + 4].copy_from_slice(&tag.to_le_bytes());
         let sum = checksum(&sector[..SECTOR_DATA_BYTES + 4], number);
         sector[SECTOR_DATA_BYTES + 4..].copy_from_slice(&sum.to_le_bytes());

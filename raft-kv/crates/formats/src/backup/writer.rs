@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use raft_kv_pki::ext::BackupKeyExt;
 use raft_kv_pki::{BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::codec::Wire;
-use rand::RngCore;
+use rand::Rng;
 
 use super::{
     CONTENT, END, FileHeader, FileTrailer, LZ4, MAX_PART_BYTES, PART_HEADER_BYTES, PLAIN,

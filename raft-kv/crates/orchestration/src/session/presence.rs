@@ -307,8 +307,8 @@ impl<S: KeyValueStore, C: Clock> Presence<S, C> {
     pub async fn run(&self) -> Result<Infallible, Error> {
         // A departure can wait a long time behind a large write, and a renewal must not wait with
         // it.
-        let (never, _) = try_join(self.renew_leases(), self.remove_silent()).await?;
-        Ok(never)
+        let Err(error) = try_join(self.renew_leases(), self.remove_silent()).await;
+        Err(error)
     }
 
     async fn renew_leases(&self) -> Result<Infallible, Error> {

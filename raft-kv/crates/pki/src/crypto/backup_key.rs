@@ -14,7 +14,7 @@ use easy_ext::ext;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
-use rand::RngCore;
+use rand::Rng;
 use zeroize::Zeroizing;
 
 use super::key_text::{key_from_text, key_to_text};

@@ -13,7 +13,7 @@ use easy_ext::ext;
 use parking_lot::RwLock;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{DataKey, DataKeyId, SealedSecret, SealingKeys};
-use rand::RngCore;
+use rand::Rng;
 use zeroize::Zeroizing;
 
 use super::key_text::{key_from_text, key_to_text};

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, NodeId, Role};
-use rand::RngCore;
+use rand::Rng;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
     KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo,
@@ -106,7 +106,7 @@ pub fn issue(
     public_key: &[u8],
     now: SystemTime,
     validity: Duration,
-    random: &mut dyn RngCore,
+    random: &mut dyn Rng,
 ) -> Result<Vec<u8>, Rejection> {
     let key = SubjectPublicKeyInfo::from_der(public_key)
         .map_err(|_| bad("the public key can't be read"))?;

@@ -16,7 +16,7 @@ use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
 use easy_ext::ext;
 use raft_kv_types::advice::Advice;
 use raft_kv_types::error::Rejection;
-use rand::RngCore;
+use rand::Rng;
 
 use super::RootDigest;
 
@@ -40,7 +40,7 @@ pub struct JoinSecret([u8; SECRET_BYTES]);
 
 impl JoinSecret {
     /// Generates a secret from `random`, which must be the system's generator except in tests.
-    pub fn generate(random: &mut dyn RngCore) -> Self {
+    pub fn generate(random: &mut dyn Rng) -> Self {
         let mut bytes = [0; SECRET_BYTES];
         random.fill_bytes(&mut bytes);
         Self(bytes)

@@ -9,7 +9,7 @@ use raft_kv_consensus::check::{CheckAborted, Problem, Severity};
 use raft_kv_consensus::ext::ProblemExt;
 use raft_kv_store::tables::{StateBatch, StateStore, Table};
 use raft_kv_types::error::StorageFailure;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;

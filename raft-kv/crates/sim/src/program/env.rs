@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_orchestration::Clock;
 use raft_kv_types::{Leadership, NodeId};
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::executor::{MachineId, ProcessId};
@@ -107,6 +107,6 @@ impl Clock for ProgramClock {
     }
 
     fn random(&self) -> u64 {
-        self.mailbox.chance(RngCore::next_u64)
+        self.mailbox.chance(Rng::next_u64)
     }
 }

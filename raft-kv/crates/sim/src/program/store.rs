@@ -11,7 +11,7 @@ use raft_kv_types::{
     Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch,
     WatchRequest,
 };
-use rand::RngCore;
+use rand::Rng;
 use tokio::sync::{mpsc, oneshot};
 
 use super::executor::ProcessId;

@@ -18,7 +18,7 @@ use orchestrator::{ClusterView, ToManager, ToWorker};
 use raft_kv_orchestration::{Clock, TaskState};
 use raft_kv_sim::{ClusterOptions, MachineId, ProgramEnv, Simulation, mutation, stream};
 use raft_kv_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 const MANAGERS: usize = 3;
 const WORKERS: usize = 3;
@@ -123,7 +123,7 @@ async fn scale(env: &ProgramEnv, service: &str, replicas: u64, number: u64) -> b
 
 impl Run {
     /// Injects a random fault with a random duration.
-    fn trouble(&mut self, random: &mut impl Rng, ends: &mut Vec<(Duration, MachineId)>) {
+    fn trouble(&mut self, random: &mut impl RngExt, ends: &mut Vec<(Duration, MachineId)>) {
         let any = random.random_range(0..MANAGERS);
         let leader = self.simulation.leader().filter(|_| random.random_bool(0.5));
         let (manager, worker) =

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_kv_types::ext::CertifiedNodeExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::users::{role_add, role_grant, sealed, user_add, user_grant};
 use super::*;

@@ -5,7 +5,7 @@
 //! applied, which may be outdated.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_kv_types::ext::CertifiedNodeExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::users::sealed;
 use super::*;

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use raft_kv_types::error::AuthRejection;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::costs::CountingView;
 use super::*;

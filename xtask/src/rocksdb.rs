@@ -37,6 +37,8 @@ const UTILITIES: &[&str] = &[
     "table_properties_collectors",
     "trace/",
     "transactions/snapshot_checker",
+    // With `-O3`, GCC 16 keeps a call from the snapshot checker into this part.
+    "transactions/write_prepared_txn_db",
     "trie_index",
     "ttl",
     "types_util",

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -49,6 +50,11 @@ func key(object runtime.Object) (string, error) {
 	return "/events/" + object.(*corev1.Event).Name, nil
 }
 
+// nameOfKey returns the name of the object that a key holds. The objects have no namespace.
+func nameOfKey(key string) (name, namespace string, err error) {
+	return path.Base(key), "", nil
+}
+
 type lister interface {
 	GetList(context.Context, string, storage.ListOptions, runtime.Object) error
 }
@@ -82,11 +88,11 @@ func start() (*test, error) {
 		config.Transport.ServerList = append(config.Transport.ServerList, "https://"+endpoint)
 	}
 	resource := config.ForResource(corev1.Resource("events"))
-	events, _, err := factory.Create(*resource, newEvent, newEventList, "/events")
+	events, _, err := factory.Create(*resource, newEvent, newEventList, nameOfKey, "/events")
 	if err != nil {
 		return nil, err
 	}
-	other, _, err := factory.Create(*resource, newEvent, newEventList, "/other")
+	other, _, err := factory.Create(*resource, newEvent, newEventList, nameOfKey, "/other")
 	if err != nil {
 		return nil, err
 	}
@@ -113,7 +119,7 @@ func answer(ctx context.Context, request func() error) (bool, error) {
 }
 
 func create(ctx context.Context, to storage.Interface, key string, ttl uint64) error {
-	name := key[strings.LastIndex(key, "/")+1:]
+	name := path.Base(key)
 	event := &corev1.Event{ObjectMeta: metav1.ObjectMeta{Name: name, UID: types.UID(name)}}
 	repeated, err := answer(ctx, func() error { return to.Create(ctx, key, event, nil, ttl) })
 	if repeated && storage.IsExist(err) {

@@ -6,8 +6,10 @@ const fs = require("node:fs");
 const { Etcd3 } = require("etcd3");
 
 const tls = Boolean(process.env.CA);
+// grpc-js sends the host as the TLS server name, and Node.js 26 rejects an IP address there.
+const endpoints = process.env.ENDPOINTS.replaceAll("127.0.0.1", "localhost").split(",");
 const options = {
-  hosts: process.env.ENDPOINTS.split(",").map((host) => `${tls ? "https" : "http"}://${host}`),
+  hosts: endpoints.map((host) => `${tls ? "https" : "http"}://${host}`),
 };
 if (tls) {
   options.credentials = {

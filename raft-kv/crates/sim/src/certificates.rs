@@ -148,6 +148,8 @@ pub(crate) enum TrustProposal {
     Certificate(Box<SimCertificate>),
     /// A report of the certificates that the member has seen.
     Report,
+    /// The confirmation that the member uses the key of its newest certificate.
+    Confirm,
     /// The next step of a rotation.
     Drive,
 }

@@ -11,6 +11,7 @@ use raft_kv_engine::engine::EngineInput;
 use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, StateStore, StateView, read};
 use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::ext::CertifiedNodeExt;
 use raft_kv_types::limits::DISTRUST_GRACE_PERIOD;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
@@ -252,6 +253,7 @@ impl Cluster {
             self.report(host, &trusted);
             self.advance_rotation(host);
         }
+        self.confirm_key(host, &credentials.certificate);
         trusted.rotation.is_some() || !moved
     }
 
@@ -352,6 +354,18 @@ impl Cluster {
             && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Report))
         {
             self.propose(host, TrustChange::verified(nodes.values()), TrustProposal::Report);
+        }
+    }
+
+    /// Records that the member has received its newest certificate. Until then, it counts as a user
+    /// of its previous root, and is excluded together with that root.
+    fn confirm_key(&mut self, host: HostId, certificate: &SimCertificate) {
+        let (id, key) = (self.hosts[host].id, certificate.key());
+        if self.record_of(host, id).is_some_and(|record| record.is_confirmed_by(&key))
+            && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Confirm))
+        {
+            let change = TrustChange::Confirmed { nodes: vec![(id, key)], now: self.wall(host) };
+            self.propose(host, change, TrustProposal::Confirm);
         }
     }
 
